@@ -56,6 +56,9 @@ const ROUND_PAUSE: Duration = Duration::from_millis(250);
 const ATTEMPT_TIMEOUT: Duration =
     Duration::from_secs(limits::LEADER_WAIT.as_secs() + limits::CONNECT_TIMEOUT.as_secs() + 1);
 
+/// A member can wait 130 s for a worker that reads slow storage. The connection's pings find a silent member much earlier.
+const STORAGE_TIMEOUT: Duration = Duration::from_secs(150);
+
 #[derive(Clone)]
 pub(crate) struct Endpoint {
     pub address: String,
@@ -225,7 +228,7 @@ impl Cluster {
     /// overlap, so the request must be a read or carry a request id.
     ///
     /// Fails with [`ErrorKind::Unavailable`] at once if all endpoints are down, and after a few seconds if some are up
-    /// but cannot serve.
+    /// but cannot serve. A member that answers pings gets 150 s, because it may wait for slow storage.
     pub async fn call<T, F, A>(&self, send: A) -> Result<T, Error>
     where
         T: Send,
@@ -346,7 +349,7 @@ impl Cluster {
         let started = Instant::now();
         let unconfirmed = AtomicUsize::new(0);
         let result = loop {
-            let skipped = match self.round(call, &unconfirmed, started + limits::CALL_TIMEOUT).await {
+            let skipped = match self.round(call, &unconfirmed, started).await {
                 Ok(result) => break result,
                 Err(skipped) => skipped,
             };
@@ -364,7 +367,7 @@ impl Cluster {
         &self,
         call: &ErasedCall<'_>,
         unconfirmed: &AtomicUsize,
-        deadline: Instant,
+        call_started: Instant,
     ) -> Result<Result<(), Error>, Vec<Skipped>> {
         let started = Instant::now();
         let first = self.preferred.load(Ordering::Relaxed).min(self.endpoints.len());
@@ -373,12 +376,18 @@ impl Cluster {
         let mut attempts = FuturesUnordered::new();
         let mut silent = BTreeMap::new();
         let mut skipped = Vec::new();
+        let usual_deadline = call_started + limits::CALL_TIMEOUT;
+        let mut deadline = call_started + STORAGE_TIMEOUT;
         loop {
             if let Some((index, endpoint)) = untried.next() {
                 silent.insert(index, &endpoint.address);
-                attempts.push(async move {
-                    (index, endpoint.attempt(ATTEMPT_TIMEOUT, tracked(call(endpoint), unconfirmed)).await)
-                });
+                // Each copy of a request takes a slot of the worker, so only one copy waits for slow storage.
+                let is_copy = !attempts.is_empty();
+                let timeout =
+                    if is_copy { usual_deadline.saturating_duration_since(Instant::now()) } else { STORAGE_TIMEOUT };
+                attempts.push(
+                    async move { (index, endpoint.attempt(timeout, tracked(call(endpoint), unconfirmed)).await) },
+                );
             }
             let wait = HEDGE_DELAY.min(deadline.saturating_duration_since(Instant::now()));
             if attempts.is_empty() || wait.is_zero() {
@@ -390,6 +399,10 @@ impl Cluster {
                 Ok(()) => Ok(()),
                 Err(Verdict::Final(refusal)) => Err(Error::new(ErrorKind::Refused, refusal)),
                 Err(Verdict::Skip(endpoint)) => {
+                    // The caller must learn of a lost quorum soon, even if another member hangs.
+                    if endpoint.refusal.reason == Reason::NoQuorum {
+                        deadline = usual_deadline;
+                    }
                     skipped.push(endpoint);
                     continue;
                 }

@@ -22,6 +22,7 @@ use sdm_test_support::network::SimulatedNetwork;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 use tokio::sync::watch;
 use tonic::Request;
 use tonic::Response;
@@ -32,6 +33,7 @@ use tonic::Status;
 struct Member {
     name: &'static str,
     refuses: Option<Refusal>,
+    delay: Duration,
     requested: Arc<AtomicUsize>,
     phase: watch::Receiver<&'static str>,
 }
@@ -43,6 +45,7 @@ impl TransactionService for Member {
         _: Request<v1::GetTransactionRequest>,
     ) -> Result<Response<v1::GetTransactionResponse>, Status> {
         self.requested.fetch_add(1, Ordering::Relaxed);
+        tokio::time::sleep(self.delay).await;
         if let Some(refusal) = &self.refuses {
             return Err(to_status(refusal));
         }
@@ -111,8 +114,12 @@ impl Fixture {
 
     /// Starts a member on the host `name` and returns its request counter.
     async fn member(&self, name: &'static str, refuses: Option<Refusal>) -> Arc<AtomicUsize> {
+        self.slow_member(name, refuses, Duration::ZERO).await
+    }
+
+    async fn slow_member(&self, name: &'static str, refuses: Option<Refusal>, delay: Duration) -> Arc<AtomicUsize> {
         let requests = Arc::new(AtomicUsize::new(0));
-        let member = Member { name, refuses, requested: Arc::clone(&requests), phase: self.phase.subscribe() };
+        let member = Member { name, refuses, delay, requested: Arc::clone(&requests), phase: self.phase.subscribe() };
         let (_, incoming) = self.network.host(name).listen(format!("{name}:1")).await.unwrap();
         tokio::spawn(server().add_service(TransactionServiceServer::new(member)).serve_with_incoming(incoming));
         requests
@@ -188,6 +195,35 @@ async fn hung_member_causes_only_short_delay() {
     let begun = tokio::time::Instant::now();
     assert_eq!(ask(&cluster).await.unwrap(), "good");
     assert!(begun.elapsed() < super::cluster::RETRY_WINDOW, "{:?}", begun.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn member_that_waits_for_slow_storage_is_not_called_unreachable() {
+    let fixture = Fixture::new();
+    fixture.slow_member("slow", None, Duration::from_secs(130)).await;
+    assert_eq!(ask(&fixture.cluster(&["slow", "dead"])).await.unwrap(), "slow");
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_the_first_copy_of_a_request_waits_for_slow_storage() {
+    let fixture = Fixture::new();
+    fixture.slow_member("first", None, Duration::from_secs(60)).await;
+    fixture.slow_member("copy", None, Duration::from_secs(11)).await;
+    fixture.slow_member("busy", refusal(Class::Unavailable, Reason::WorkerBusy), Duration::from_secs(5)).await;
+    assert_eq!(ask(&fixture.cluster(&["first", "copy", "busy"])).await.unwrap(), "first");
+}
+
+#[tokio::test(start_paused = true)]
+async fn silent_member_and_lost_quorum_do_not_get_the_time_of_slow_storage() {
+    let fixture = Fixture::new();
+    let (_, _hanging) = fixture.network.host("hung").listen("hung:1".into()).await.unwrap();
+    fixture.slow_member("slow", None, Duration::from_secs(130)).await;
+    fixture.member("lonely", refusal(Class::Unavailable, Reason::NoQuorum)).await;
+    for (hosts, reason) in [(&["hung"][..], "UNREACHABLE"), (&["slow", "lonely"], "NO_QUORUM")] {
+        let begun = tokio::time::Instant::now();
+        assert_eq!(ask(&fixture.cluster(hosts)).await.unwrap_err().refusal.reason, reason);
+        assert!(begun.elapsed() < Duration::from_secs(11), "{hosts:?}: {:?}", begun.elapsed());
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -61,7 +61,7 @@ pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a ping may stay unanswered.
 pub const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Deadline of a unary call that sets none of its own.
+/// Deadline of a unary call that sets none of its own. A client's first copy of a request waits longer.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a member waits for a leader before it answers NO_QUORUM. Covers an election by Raft's fallback timer (up to

@@ -1,4 +1,4 @@
-//! The context of one unary call: linearizable reads and proposals under one deadline.
+//! Linearizable reads and proposals under one deadline. A request that waits for a worker between them takes a new one.
 
 use crate::consensus::core::Core;
 use crate::consensus::core::Proposed;
@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Shorter than the default client timeout, so that the client gets a refusal with a cause instead of a bare timeout.
+/// Shorter than a client's shortest timeout, so that the client gets a refusal with a cause instead of a bare timeout.
 const ANSWER_WITHIN: Duration = limits::LEADER_WAIT;
 
 pub(crate) struct Call<'a> {

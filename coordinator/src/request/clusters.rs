@@ -12,7 +12,7 @@ use sdm_state::State;
 use sdm_state::plan::estimate::ClusterCounts;
 use std::time::Duration;
 
-/// How long a request waits for all counts. It stays below a client's call timeout.
+/// How long a request waits for all counts. It stays below the 10 s that clients before 0.6 wait.
 const WAIT: Duration = Duration::from_secs(3);
 
 /// Each call has a process of its own on the worker.

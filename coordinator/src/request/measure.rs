@@ -27,7 +27,7 @@ use sdm_state::tables::locks::Resource;
 use sdm_state::tables::txn::Spec;
 use std::time::Duration;
 
-/// How long a request waits for a measurement. With the lock test of a detach, it stays below a client's call timeout.
+/// How long a request waits for a measurement. With a lock test, it stays below the 10 s that clients before 0.6 wait.
 const REQUEST_WAIT: Duration = Duration::from_secs(3);
 
 /// The worker to ask. The guest's host sees its writes first. Otherwise each `round` picks another worker, so that a

@@ -218,8 +218,7 @@ impl Mutation {
 
     /// `resolve` is boxed so that this is compiled once, and not once for each RPC.
     async fn resolve_and_begin(self, core: &Core, resolve: Resolve<'_>) -> Result<MutationResult, Refusal> {
-        let call = Call::begin(core);
-        let view = call.read().await?;
+        let view = Call::begin(core).read().await?;
         let state = &view.state;
         let id = self.id.unwrap_or_else(|| request_id::issue(state.meta.clock_ms, rand::random()));
         if let Some(recorded) = self.recorded(state, id) {
@@ -269,7 +268,8 @@ impl Mutation {
             None => Command::Begin(self.command(state, id, spec)),
         };
         drop(view);
-        let mut view = call.propose(command).await?.view;
+        // The workers' checks may have used up the deadline of the read.
+        let mut view = Call::begin(core).propose(command).await?.view;
         if let Some(deadline) = respond_by {
             drop(view);
             view = wait_for_outcome(core, id, deadline).await;
