@@ -43,7 +43,8 @@ const HOSTS_ASKED_MAX: usize = 250;
 const LOCK_TEST_WITHIN: Duration = Duration::from_secs(4);
 
 /// Has a live worker check a disk's files, or one of them, and refuses with `VOLUME_MISSING` if one is not intact. If
-/// no worker can check them, the request goes ahead. `consequence` says what a refusal means for the request.
+/// no worker can check them, the request goes ahead, unless one is only busy. `consequence` says what a refusal means
+/// for the request.
 pub(crate) async fn require_files(
     core: &Core,
     before: &State,
@@ -52,6 +53,7 @@ pub(crate) async fn require_files(
     consequence: &str,
 ) -> Result<(), Refusal> {
     let Some(domain) = before.disks.get(&disk).and_then(|row| before.domain_of(row)) else { return Ok(()) };
+    let mut unchecked = Ok(());
     for worker in before.workers_reaching(domain.id) {
         match findings(core, before, disk, worker.identity.id, worker_call::ANSWER_WITHIN).await {
             Ok(mut found) => {
@@ -60,12 +62,13 @@ pub(crate) async fn require_files(
                 }
                 return refuse_damaged(core, before, found, consequence).await;
             }
+            Err(refusal) if refusal.reason == Reason::WorkerBusy => unchecked = Err(refusal),
             Err(refusal) => {
                 tracing::warn!(%disk, worker = %worker.identity.id, %refusal, "a worker failed to check the disk's files")
             }
         }
     }
-    Ok(())
+    unchecked
 }
 
 /// Has the host check that the files of the disk that `attach` gives it are intact and have no writer.

@@ -53,7 +53,7 @@ pub(crate) async fn set_volume_legality(
         let checked = disk_files::require_files(core, &view.state, disk, Some(volume), consequence).await;
         // A shared volume is intact if another disk still has its link.
         match view.state.users_of(volume).find(|other| *other != disk) {
-            Some(other) if checked.is_err() => {
+            Some(other) if checked.as_ref().is_err_and(|refusal| refusal.reason != Reason::WorkerBusy) => {
                 disk_files::require_files(core, &view.state, other, Some(volume), consequence).await?
             }
             _ => checked?,

@@ -4,8 +4,11 @@ use crate::fixture;
 use fixture::Fixture;
 use fixture::TIMEOUT;
 use fixture::begun;
+use fixture::data_service;
 use fixture::header_with_id;
 use fixture::until;
+use fixture::worker::FakeWorker;
+use fixture::worker::hello;
 use sdm_proto::refusal::Class;
 use sdm_proto::wire::v1;
 use sdm_test_support::clock::SimulatedClock;
@@ -258,4 +261,19 @@ async fn response_waits_for_the_outcome_only_as_long_as_requested() {
     gate.send_replace(false);
     let moving = fixture.move_disk(&format!("web-{number}"), "nfs2", header(20)).await.unwrap();
     assert_eq!(moving.phase, "running");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn busy_worker_does_not_let_a_request_skip_the_check_of_its_files() {
+    let fixture = Fixture::open().await;
+    let (_gate, jobs_end) = tokio::sync::watch::channel(true);
+    let worker = FakeWorker::connect(&fixture, hello("a")).await.unwrap();
+    data_service::serve(&fixture, &worker, "a").await;
+    tokio::spawn(worker.complete_all(jobs_end));
+    fixture.make_domain("nfs1").await;
+    let volume = fixture.make_disk("web-01").await.volumes.remove(0).id;
+    let header = Some(v1::MutationHeader { reason: "repaired".into(), ..Default::default() });
+    let request = v1::SetVolumeLegalityRequest { header, volume, legal: true };
+    let answer = begun(fixture.volumes().set_volume_legality(request).await, |answer| answer.transaction);
+    assert_eq!(answer.unwrap_err().reason, "WORKER_BUSY");
 }

@@ -3,110 +3,12 @@
 use crate::fixture;
 use fixture::Fixture;
 use fixture::TIMEOUT;
-use fixture::secret;
+use fixture::data_service;
 use fixture::until;
 use fixture::worker::FakeWorker;
 use fixture::worker::hello;
-use sdm_proto::auth::Guard;
-use sdm_proto::auth::OwnIdentity;
-use sdm_proto::auth::PeerIdentity;
-use sdm_proto::net::Transport;
-use sdm_proto::wire::internal::v1::AdoptDomainRequest;
-use sdm_proto::wire::internal::v1::AdoptDomainResponse;
-use sdm_proto::wire::internal::v1::CheckPlacementsRequest;
-use sdm_proto::wire::internal::v1::CheckPlacementsResponse;
-use sdm_proto::wire::internal::v1::GetGuestAddressesRequest;
-use sdm_proto::wire::internal::v1::GetGuestAddressesResponse;
-use sdm_proto::wire::internal::v1::GetProgressRequest;
-use sdm_proto::wire::internal::v1::GetProgressResponse;
-use sdm_proto::wire::internal::v1::InspectDomainRequest;
-use sdm_proto::wire::internal::v1::InspectDomainResponse;
-use sdm_proto::wire::internal::v1::MeasureLeavesRequest;
-use sdm_proto::wire::internal::v1::MeasureLeavesResponse;
-use sdm_proto::wire::internal::v1::PullRequest;
-use sdm_proto::wire::internal::v1::PullResponse;
-use sdm_proto::wire::internal::v1::QueryLunsRequest;
-use sdm_proto::wire::internal::v1::QueryLunsResponse;
-use sdm_proto::wire::internal::v1::ScanRecordsRequest;
-use sdm_proto::wire::internal::v1::ScanRecordsResponse;
-use sdm_proto::wire::internal::v1::worker_data_service_server::WorkerDataService;
-use sdm_proto::wire::internal::v1::worker_data_service_server::WorkerDataServiceServer;
 use sdm_proto::wire::v1;
 use tokio::sync::watch;
-use tonic::Request;
-use tonic::Response;
-use tonic::Status;
-
-/// Reports every attempt as half done.
-struct HalfDone;
-
-#[tonic::async_trait]
-impl WorkerDataService for HalfDone {
-    type PullStream = tokio_stream::Empty<Result<PullResponse, Status>>;
-
-    async fn pull(&self, _request: Request<PullRequest>) -> Result<Response<Self::PullStream>, Status> {
-        Err(Status::unimplemented("not needed by this test"))
-    }
-
-    async fn get_progress(
-        &self,
-        request: Request<GetProgressRequest>,
-    ) -> Result<Response<GetProgressResponse>, Status> {
-        let half = v1::JobProgress {
-            done_bytes: 1 << 19,
-            total_bytes: 1 << 20,
-            checkpoint_bytes: 0,
-            bytes_per_second: 1 << 18,
-            phase: "copy".into(),
-            attempt: 1,
-        };
-        let progress = request.into_inner().tokens.into_iter().map(|token| (token, half.clone())).collect();
-        Ok(Response::new(GetProgressResponse { progress }))
-    }
-
-    async fn inspect_domain(
-        &self,
-        _request: Request<InspectDomainRequest>,
-    ) -> Result<Response<InspectDomainResponse>, Status> {
-        Err(Status::unimplemented("not needed by this test"))
-    }
-
-    async fn adopt_domain(
-        &self,
-        _request: Request<AdoptDomainRequest>,
-    ) -> Result<Response<AdoptDomainResponse>, Status> {
-        Err(Status::unimplemented("not needed by this test"))
-    }
-
-    async fn scan_records(&self, _: Request<ScanRecordsRequest>) -> Result<Response<ScanRecordsResponse>, Status> {
-        Err(Status::unimplemented("not needed by this test"))
-    }
-
-    async fn query_luns(&self, _: Request<QueryLunsRequest>) -> Result<Response<QueryLunsResponse>, Status> {
-        Err(Status::unimplemented("not needed by this test"))
-    }
-
-    async fn get_guest_addresses(
-        &self,
-        _: Request<GetGuestAddressesRequest>,
-    ) -> Result<Response<GetGuestAddressesResponse>, Status> {
-        Err(Status::unimplemented("not needed by this test"))
-    }
-
-    async fn measure_leaves(
-        &self,
-        _: Request<MeasureLeavesRequest>,
-    ) -> Result<Response<MeasureLeavesResponse>, Status> {
-        Err(Status::unimplemented("not needed by this test"))
-    }
-
-    async fn check_placements(
-        &self,
-        _request: Request<CheckPlacementsRequest>,
-    ) -> Result<Response<CheckPlacementsResponse>, Status> {
-        Err(Status::unimplemented("not needed by this test"))
-    }
-}
 
 /// Starts a move on a fake worker. `serves` says whether the worker answers progress requests.
 async fn moving(serves: bool) -> (Fixture, v1::Transaction) {
@@ -114,15 +16,7 @@ async fn moving(serves: bool) -> (Fixture, v1::Transaction) {
     let (gate, jobs_end) = watch::channel(true);
     let worker = FakeWorker::connect(&fixture, hello("a")).await.unwrap();
     if serves {
-        let identity = OwnIdentity::default();
-        identity.set(PeerIdentity {
-            cluster_id: worker.welcome.cluster_id.clone(),
-            epoch: worker.welcome.epoch,
-            name: format!("worker/{}", hello("a").worker_id),
-        });
-        let service = WorkerDataServiceServer::with_interceptor(HalfDone, Guard::internal(secret(), identity));
-        let (_, incoming) = fixture.network.host("a").listen(hello("a").address).await.unwrap();
-        tokio::spawn(sdm_server::grpc::server().add_service(service).serve_with_incoming(incoming));
+        data_service::serve(&fixture, &worker, "a").await;
     }
     tokio::spawn(worker.complete_all(jobs_end));
     for domain in ["nfs1", "nfs2"] {
