@@ -17,12 +17,12 @@ use sdm_host_io::order::CheckKeys;
 use sdm_host_io::order::ExpectedKeys;
 use sdm_host_io::order::Order;
 use sdm_host_io::order::Outcome;
-use sdm_proto::block::ExpectedLuns;
 use sdm_proto::block::LunFault;
 use sdm_proto::block::LunFaultKind;
 use sdm_proto::location::DomainRoot;
 use sdm_proto::reason::Reason;
 use sdm_proto::runtime::Clock;
+use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::Notify;
 use tokio::sync::OwnedSemaphorePermit;
@@ -79,7 +79,7 @@ pub(super) struct DomainProcess {
     slots: Arc<Semaphore>,
     probing: Arc<watch::Sender<bool>>,
     expected_keys: Arc<watch::Sender<Option<ExpectedKeys>>>,
-    expected_luns: Arc<watch::Sender<ExpectedLuns>>,
+    root: Arc<watch::Sender<DomainRoot>>,
     killing: Arc<Notify>,
 }
 
@@ -103,10 +103,11 @@ impl DomainProcesses {
         let killing = Arc::new(Notify::new());
         let (probing, probing_seen) = watch::channel(false);
         let expected_keys = Arc::new(watch::Sender::new(None));
-        let expected_luns = Arc::new(watch::Sender::default());
+        let id = root.domain.to_string();
+        let root = Arc::new(watch::Sender::new(root));
         let watched = WatchedDomain {
-            id: root.domain.to_string(),
-            root,
+            id,
+            root: root.subscribe(),
             from: self.clone(),
             steps: waiting,
             killing: Arc::clone(&killing),
@@ -118,13 +119,12 @@ impl DomainProcesses {
             children: Arc::new(Semaphore::new(CHILDREN_MAX)),
             seen: Reachability::default(),
             expected_keys: expected_keys.subscribe(),
-            expected_luns: expected_luns.subscribe(),
             key_faults: Vec::new(),
             next_keys_ms: 0,
         };
         tokio::spawn(watched.run());
         let slots = Arc::new(Semaphore::new(STEPS_MAX));
-        DomainProcess { steps, slots, probing: Arc::new(probing), expected_keys, expected_luns, killing }
+        DomainProcess { steps, slots, probing: Arc::new(probing), expected_keys, root, killing }
     }
 }
 
@@ -156,8 +156,9 @@ impl DomainProcess {
         self.expected_keys.send_replace(keys);
     }
 
-    pub(super) fn expect_luns(&self, luns: ExpectedLuns) {
-        self.expected_luns.send_replace(luns);
+    /// Replaces what the probes look for. The order that started the process may predate the domain's layout.
+    pub(super) fn expect_root(&self, root: DomainRoot) {
+        self.root.send_replace(root);
     }
 
     pub(super) fn probe(&self, wanted: bool) {
@@ -168,7 +169,7 @@ impl DomainProcess {
 /// The state of a domain's task.
 struct WatchedDomain {
     id: String,
-    root: DomainRoot,
+    root: watch::Receiver<DomainRoot>,
     from: DomainProcesses,
     steps: mpsc::Receiver<Step>,
     killing: Arc<Notify>,
@@ -181,7 +182,6 @@ struct WatchedDomain {
     children: Arc<Semaphore>,
     seen: Reachability,
     expected_keys: watch::Receiver<Option<ExpectedKeys>>,
-    expected_luns: watch::Receiver<ExpectedLuns>,
     /// What the last check of the keys has found, and when the next one is due.
     key_faults: Vec<LunFault>,
     next_keys_ms: u64,
@@ -245,6 +245,10 @@ impl WatchedDomain {
         }
     }
 
+    fn path(&self) -> PathBuf {
+        self.root.borrow().path().to_owned()
+    }
+
     /// Returns the running child, or starts one.
     async fn process(&mut self) -> Result<IoProcess, NotStarted> {
         if let Some(process) = self.process.as_ref().filter(|process| !process.is_reaped()) {
@@ -252,7 +256,7 @@ impl WatchedDomain {
         }
         self.process = None;
         let permit = Arc::clone(&self.children).try_acquire_owned().map_err(|_| NotStarted::Hung)?;
-        let lock = self.from.lock.serving(&[self.root.path().to_owned()]);
+        let lock = self.from.lock.serving(&[self.path()]);
         let child = self.from.processes.start(lock).await.map_err(|error| NotStarted::NoProcess(error.to_string()))?;
         let process = IoProcess::counted(child, self.from.metrics.io.clone());
         tracing::debug!(domain = self.id, pid = process.pid(), "started an I/O process for the domain");
@@ -297,9 +301,9 @@ impl WatchedDomain {
 
     /// A check of the keys takes the place of a probe, and the probe follows at once.
     fn next_probe(&mut self) -> Order {
-        let mut domain = self.root.clone();
+        let mut domain = self.root.borrow().clone();
         if domain.location.is_block() {
-            domain.luns = Some(Box::new(ExpectedLuns { finds_missing: true, ..self.expected_luns.borrow().clone() }));
+            domain.luns.get_or_insert_default().finds_missing = true;
         }
         let now_ms = self.from.clock.now_ms();
         let is_due = now_ms >= self.next_keys_ms && self.seen.shown_reachable() == Some(true);
@@ -338,10 +342,11 @@ impl WatchedDomain {
             report.lun_faults.extend(&self.key_faults);
             report.lun_faults.sort_by_key(|fault| fault.kind == LunFaultKind::PathChanged);
             if let Some(found) = report.first_lun.clone() {
-                self.from.first_luns.record(self.root.domain, self.root.path().to_owned(), found);
+                let domain = self.root.borrow().domain;
+                self.from.first_luns.record(domain, self.path(), found);
             }
         }
-        let path = self.root.path().display().to_string();
+        let path = self.path().display().to_string();
         let is_good = matches!(probe, Probe::Good(_));
         self.from.metrics.record_probe(&self.id, path, is_good, self.probe_begun.elapsed());
         let before = self.seen.shown_reachable();

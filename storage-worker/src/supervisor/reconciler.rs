@@ -275,9 +275,8 @@ impl Supervisor {
             match read_domain(target, identity) {
                 Ok(root) if self.reach.covers(root.path()) => {
                     probed.insert(root.domain);
-                    let luns = root.luns.as_deref().cloned().unwrap_or_default();
-                    let process = self.domain(root);
-                    process.expect_luns(luns);
+                    let process = self.domain(root.clone());
+                    process.expect_root(root);
                     process.expect_keys(sdm_proto::order::wire::decoded(&target.expected_keys).ok());
                     process.probe(true);
                 }
@@ -298,7 +297,7 @@ impl Supervisor {
         match self.domains.get(&root.domain) {
             Some((of, process)) if (of.path(), of.identity()) == (root.path(), root.identity()) => process.clone(),
             _ => {
-                // The process serves every order of the domain, and its probes need no extents.
+                // The process serves every order of the domain, so it keeps no order's extents.
                 let root = DomainRoot { extents: None, ..root };
                 let process = self.domains_from.of(root.clone());
                 self.domains.insert(root.domain, (root, process.clone()));

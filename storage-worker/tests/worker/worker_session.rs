@@ -34,6 +34,8 @@ const TTL_MS: u64 = 9_000;
 struct Stuck {
     running: watch::Sender<usize>,
     released: watch::Sender<bool>,
+    /// Those of the latest probe.
+    header_offsets: watch::Sender<Vec<u64>>,
 }
 
 impl OrderRunner for Stuck {
@@ -42,9 +44,10 @@ impl OrderRunner for Stuck {
         order: WorkOrder,
         context: order::OrderContext,
     ) -> futures_util::future::BoxFuture<'static, order::Outcome> {
-        let Self { running, released } = self.clone();
+        let Self { running, released, header_offsets } = self.clone();
         Box::pin(async move {
-            if let WorkOrder::ProbeDomain(_) = order {
+            if let WorkOrder::ProbeDomain(root) = order {
+                header_offsets.send_replace(root.header_offsets);
                 let report = order::DomainReport {
                     lacks_inodes: false,
                     total_bytes: 1 << 30,
@@ -92,7 +95,11 @@ async fn bench(members: &[&str]) -> Bench {
         coordinators.push(cluster.member(member).await);
     }
     let clock = SimulatedClock::default();
-    let stuck = Stuck { running: watch::Sender::new(0), released: watch::Sender::new(false) };
+    let stuck = Stuck {
+        running: watch::Sender::new(0),
+        released: watch::Sender::new(false),
+        header_offsets: watch::Sender::default(),
+    };
     let processes = InProcess::new(Arc::new(stuck.clone()));
     let setup = Setup { cluster, coordinators, clock: Arc::new(clock.clone()), processes: Arc::new(processes.clone()) };
     Bench { setup, clock, processes, stuck }
@@ -167,6 +174,22 @@ async fn attempt_missing_from_newer_set_is_stopped() {
     living.wait_for(|living| *living == 0).await.unwrap();
     let reported = bench.cluster().reports.borrow().clone();
     assert!(reported.is_empty(), "no set names them: {reported:?}");
+}
+
+#[tokio::test]
+async fn probes_follow_the_latest_set_and_not_the_order_that_started_their_process() {
+    let bench = bench(&["m1"]).await;
+    let _worker = bench.setup.worker("w1", &[]);
+    let domain = bench.domain();
+    let token = bench.cluster().token();
+    bench.cluster().assign("w1", vec![create_disk(&domain, token)], vec![]);
+    bench.running(1).await;
+    for offsets in [vec![1 << 20], vec![2 << 20]] {
+        let target = wire::DomainTarget { header_offsets: offsets.clone(), ..domain.target() };
+        bench.cluster().assign("w1", vec![create_disk(&domain, token)], vec![target]);
+        let probed = seen(&bench.stuck.header_offsets, "a probe with the offsets", |probed| *probed == offsets);
+        bench.passing_time(probed).await;
+    }
 }
 
 #[tokio::test]
