@@ -145,6 +145,30 @@ fn a_thin_disk_grows_through_snapshots_and_their_deletion() {
 }
 
 #[test]
+fn a_raw_volume_grows_in_a_commit_after_an_earlier_pivot() {
+    let Some(rig) = Rig::start(Layout { qemu: Qemu::Fixed, ..Layout::block() }) else { return };
+    done(&rig, "disk create root --domain d1 --size 16M --format raw");
+    let (host, vm) = (rig.host(HOST_1), rig.vm("web", &["root"]).confined_to(GUEST_BYTES));
+    host.start_vm(&vm);
+    done(&rig, "snapshot create root pivoted");
+    done(&rig, "snapshot delete root pivoted");
+    // The first growth is a commit between two snapshots, and the second an active commit.
+    for (mib, snapshots) in [(20, &["a", "b"][..]), (24, &["c"])] {
+        done(&rig, &format!("snapshot create root {}", snapshots[0]));
+        done(&rig, &format!("disk resize root {mib}M"));
+        fill(host, &vm, mib - 4..mib);
+        for snapshot in &snapshots[1..] {
+            done(&rig, &format!("snapshot create root {snapshot}"));
+        }
+        for snapshot in snapshots {
+            done(&rig, &format!("snapshot delete root {snapshot}"));
+            vm.await_writes(2);
+        }
+    }
+    verify(&rig, &vm, 16..24);
+}
+
+#[test]
 fn disks_are_resized_plugged_and_moved_to_a_file_domain_and_back() {
     let Some(rig) = Rig::start(Layout::block()) else { return };
     done(&rig, "disk create root --domain d1 --size 64M --format qcow2");

@@ -5,10 +5,12 @@
 //! - `events`: thresholds and I/O errors.
 //! - `connection`: messages, authentication and libvirt's errors.
 //! - `addresses`: the IP addresses of a guest.
+//! - `pivot_bitmap`: a bitmap of libvirt that would crash QEMU.
 
 mod addresses;
 mod connection;
 mod events;
+mod pivot_bitmap;
 mod requests;
 mod xdr;
 
@@ -388,6 +390,12 @@ impl Hypervisor for Libvirt {
             {
                 let message = "the VM has no free PCI slots after those of its other disks".to_owned();
                 return Err(HypervisorError::Refused { message });
+            }
+            if let Call::Commit { base, .. } = &call
+                && base.block
+                && !base.qcow2
+            {
+                self.remove_pivot_bitmap(vm, base.volume).await?;
             }
             self.ask_running(vm, requests::encode(vm, &call, &devices, &text), |_| Ok(())).await
         })
