@@ -73,6 +73,12 @@ pub fn serial_element(disk: uuid::Uuid) -> String {
     format!("<serial>{:.20}</serial>", disk.to_string())
 }
 
+/// Whether a disk in the XML has the serial number that this disk would get. A restored VM keeps the serial numbers of
+/// its original's disks, so a guest could mistake such a disk for its copy.
+pub fn has_serial_of(xml: &str, disk: uuid::Uuid) -> bool {
+    xml.contains(serial_element(disk).trim_end_matches("</serial>"))
+}
+
 /// a to z, then aa, ab and so on.
 fn letters(index: usize) -> String {
     let mut name = (index / 26).checked_sub(1).map(letters).unwrap_or_default();

@@ -74,6 +74,7 @@ pub use elements::disk_element;
 pub use elements::fit_labels;
 pub use elements::free_device;
 pub use elements::free_name;
+pub use elements::has_serial_of;
 pub use elements::lease_element;
 pub use elements::plug_bus;
 pub use elements::serial_element;

@@ -150,9 +150,13 @@ pub fn render(definition: &Definition, name_of: impl Fn(DiskId) -> String) -> St
     let Ok(document) = document::parse(&definition.xml) else { return definition.xml.to_string() };
     let root = document.root_element();
     let mut edits = Vec::from_iter(identity::set_name(root, &definition.name));
+    let mut kept = String::new();
     for (element, source) in sources(root) {
         let device = child_attribute(element, "target", "dev").unwrap_or_default();
         let drive = definition.drives.iter().find(|drive| drive.device == device && drive.added_on.is_none());
+        if drive.is_some() {
+            kept += &document.input_text()[element.range()];
+        }
         edits.push(match drive {
             Some(Drive { disk: Some(disk), .. }) => set(source, "sdm", &name_of(*disk)),
             Some(Drive { disk: None, .. }) => removal(source),
@@ -160,19 +164,22 @@ pub fn render(definition: &Definition, name_of: impl Fn(DiskId) -> String) -> St
         });
     }
     if let Some(list) = child(root, "devices") {
-        let added: String = definition.drives.iter().filter_map(|drive| added_element(root, drive, &name_of)).collect();
+        let added = definition.drives.iter().filter_map(|drive| added_element(root, &kept, drive, &name_of));
+        let added: String = added.collect();
         edits.push(append(list, &added));
     }
     layout::with_layout(apply(document.input_text(), edits), &definition.layout)
 }
 
 /// The element of a drive that was added later and has a disk. It has the boot order of the drive that it replaces.
-fn added_element(root: Node<'_, '_>, drive: &Drive, name_of: impl Fn(DiskId) -> String) -> Option<String> {
+/// `kept` has the elements of the original drives that remain.
+fn added_element(root: Node<'_, '_>, kept: &str, drive: &Drive, name_of: impl Fn(DiskId) -> String) -> Option<String> {
     let disk = drive.disk?;
     let bus = drive.added_on.as_ref()?;
     let target = elements::target(&drive.device, bus);
     let source = source_element(&name_of(disk));
-    let serial = elements::serial_element(disk.uuid());
+    let serial =
+        if elements::has_serial_of(kept, disk.uuid()) { String::new() } else { elements::serial_element(disk.uuid()) };
     let read_only = if drive.read_only { "<readonly/>" } else { "" };
     let replaced =
         sources(root).map(|(element, _)| element).find(|element| layout::device_name(*element) == drive.device);

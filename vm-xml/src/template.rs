@@ -187,7 +187,8 @@ fn fill_disk(
 pub(crate) fn missing_serial(element: Node<'_, '_>, device: &str, disk: Uuid) -> Option<String> {
     // libvirt refuses a serial number for a LUN that is passed through.
     let is_virtio_disk = device.starts_with("vd") && element.attribute("device") != Some("lun");
-    (is_virtio_disk && child(element, "serial").is_none()).then(|| elements::serial_element(disk))
+    let is_used = elements::has_serial_of(element.document().input_text(), disk);
+    (is_virtio_disk && child(element, "serial").is_none() && !is_used).then(|| elements::serial_element(disk))
 }
 
 /// Removes the leases of volumes, which may be out of date.

@@ -293,3 +293,15 @@ fn firmware_state_beyond_the_limit_is_named_by_what_leaves_it_out() {
         assert!(result.to_string().contains("newest firmware state"), "{line}: {result}");
     }
 }
+
+#[test]
+fn a_hot_plugged_disk_does_not_get_the_serial_number_of_another_disk() {
+    let Some(rig) = Rig::start(Layout::default()) else { return };
+    let (vm, host) = (rig.create_vm("web", &["root"]), rig.host(HOST_1));
+    done(host, &format!("disk create original --domain {DOMAIN_1} --size 1MiB --format qcow2"));
+    let serial = format!("<serial>{:.20}</serial>", text_of(&done(host, "disk show original"), "id"));
+    let xml = vm.xml().replacen("</disk>", &format!("{serial}</disk>"), 1);
+    done(host, &format!("vm start {}", vm.write_file("restored.xml", &xml)));
+    done(host, "vm attach web original");
+    assert_eq!(host.virsh(&["dumpxml", "web"]).matches(&serial).count(), 1);
+}

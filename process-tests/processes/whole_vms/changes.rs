@@ -96,11 +96,29 @@ fn commands_name_what_they_leave_out() {
 }
 
 #[test]
-fn a_virtio_disk_always_has_a_serial_number() {
+fn a_virtio_disk_has_a_serial_number() {
     let fixture = Fixture::start();
     let serial = format!("<serial>{:.20}</serial>", fixture.done("disk show extra")["id"].as_str().unwrap());
     fixture
         .write("file.xml", "<domain><name>file</name><devices><disk><source sdm='extra'/></disk></devices></domain>");
     assert_has(&fixture.done("vm start file.xml --dry-run").to_string(), &[&serial]);
     assert_has(&fixture.done("disk xml extra").to_string(), &[&serial]);
+}
+
+#[test]
+fn a_disk_does_not_get_the_serial_number_that_its_restored_copy_has() {
+    let fixture = Fixture::start();
+    let serial = format!("<serial>{:.20}</serial>", fixture.done("disk show extra")["id"].as_str().unwrap());
+    fixture.done("disk create copy --domain fast --size 1MiB");
+    let xml = format!("<domain><name>both</name><devices><disk><source sdm='copy'/>{serial}</disk></devices></domain>");
+    fixture.define(&xml).result();
+    fixture.done("vm attach both extra");
+    let count = || fixture.xml("both").matches(&serial).count();
+    assert_eq!(count(), 1);
+    fixture.define(&fixture.xml("both")).result();
+    assert_eq!(count(), 1);
+    for line in ["detach both copy", "detach both extra", "attach both extra"] {
+        fixture.done(&format!("vm {line}"));
+    }
+    assert_eq!(count(), 1);
 }

@@ -137,7 +137,8 @@ pub(super) fn encode(vm: Uuid, call: &Call, devices: &[String], vm_xml: &str) ->
         Call::AttachDisk(disk) => {
             let address = if disk.bus == "virtio" { xml::next_disk_address(vm_xml, &disk.device) } else { None };
             let end = format!("{}</disk>", address.unwrap_or_default());
-            (Procedure::AttachDevice, device_xml(xml::disk_element(disk, true).replace("</disk>", &end)))
+            let has_serial = disk.chain.last().is_some_and(|leaf| !xml::has_serial_of(vm_xml, leaf.disk));
+            (Procedure::AttachDevice, device_xml(xml::disk_element(disk, has_serial).replace("</disk>", &end)))
         }
         Call::ChangeMedium { device, chain } => {
             let element = xml::medium_element(vm_xml, device, chain).unwrap_or_else(|| xml::device_reference(device));
