@@ -21,14 +21,14 @@ use std::process::Stdio;
 
 /// What a command did at a terminal.
 #[derive(Debug)]
-struct Session {
-    requested: bool,
-    code: i32,
-    screen: String,
+pub struct Session {
+    pub requested: bool,
+    pub code: i32,
+    pub screen: String,
 }
 
 /// Runs a shell line of `sdm` arguments at a terminal, and types `answer` if a question appears.
-fn at_terminal(sdm: &Sdm, line: &str, answer: &str) -> Session {
+pub fn at_terminal(sdm: &Sdm, line: &str, answer: &str) -> Session {
     at_terminal_after(sdm, line, answer, || {})
 }
 

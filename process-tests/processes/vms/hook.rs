@@ -1,5 +1,6 @@
 //! Tests libvirt's hook, the stable paths, and the worker's comparison of its runs with libvirt's VMs.
 
+use crate::commands::confirmations::at_terminal;
 use crate::membership::scheduled_backups::await_check;
 use sdm_demo_support::guest::data_disk;
 use sdm_test_cluster::Finished;
@@ -268,15 +269,24 @@ fn a_restore_works_after_a_failed_one_but_not_after_a_revert_or_another_boot() {
 }
 
 #[test]
-fn a_saved_vm_is_shown_as_saved_and_its_start_warns() {
+fn a_saved_vm_is_shown_as_saved_and_its_start_asks_or_warns() {
     let Some(rig) = Rig::start(Layout::default()) else { return };
     let (host, vm) = (rig.host(HOST_1), rig.create_vm("web", &["root"]));
     rig.sdm.done(&["vm", "define", &vm.xml_file()]);
     host.start_vm(&vm);
-    host.virsh(&["save", "web", text(&rig.cluster.path("web.saved"))]);
+    let file = rig.cluster.path("web.saved");
     let show = || rig.sdm.done(&["vm", "show", "web"]);
-    until("the VM is saved", || (show()["saved"] == true).then_some(()).ok_or_else(|| show().to_string()));
+    let save = || {
+        host.virsh(&["save", "web", text(&file)]);
+        until("the VM is saved", || (show()["saved"] == true).then_some(()).ok_or_else(|| show().to_string()));
+    };
+    save();
     assert!(rig.sdm.run_for_people(&["vm", "list"]).stdout.contains("stopped (saved)"));
+
+    let declined = at_terminal(&host.sdm, "vm start web", "n\n");
+    assert!(declined.requested && declined.code == 2 && declined.screen.contains("virsh restore"), "{declined:?}");
+    host.virsh(&["restore", text(&file)]);
+    save();
 
     let started = host.sdm.run_for_people(&["vm", "start", "web"]);
     assert!(started.code == 0 && started.stderr.contains("discards that memory"), "{started:?}");

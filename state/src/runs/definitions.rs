@@ -3,6 +3,7 @@
 use super::find_run;
 use super::runs_named;
 use crate::state::State;
+use crate::state::runs::saves_at;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::Snapshot;
 use crate::tables::definitions::DefinedVm;
@@ -118,7 +119,6 @@ pub fn unrecorded_disks<'s>(state: &'s State, recorded: &Definition, snapshot: &
 /// Whether the VM's saved memory still fits one of its disks.
 #[must_use]
 pub fn is_saved(state: &State, definition: &Definition) -> bool {
-    definition.disks().filter_map(|id| state.disks.get(&id)).any(|disk| {
-        state.saved_disks.get(&(disk.id, definition.id)).is_some_and(|saved| saved.placement == disk.placement)
-    })
+    let disks = definition.disks().filter_map(|id| state.disks.get(&id));
+    disks.flat_map(|disk| saves_at(state, disk.id, disk.placement)).any(|saved| saved.vm == definition.id)
 }

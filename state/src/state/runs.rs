@@ -5,9 +5,11 @@ use crate::tables::attachments::Access;
 use crate::tables::attachments::Attachment;
 use crate::tables::catalog::Placement;
 use crate::tables::runs::Run;
+use crate::tables::runs::SavedDisk;
 use crate::tables::runs::Uuid;
 use sdm_proto::feature_level::LEVEL_12;
 use sdm_proto::ids::DiskId;
+use sdm_proto::ids::PlacementId;
 
 /// Stores a run, but not its attachments.
 pub(crate) fn put_run(state: &mut State, run: Run) {
@@ -26,6 +28,12 @@ pub(crate) fn remove_run(state: &mut State, id: Uuid) {
         state.index.runs_by_worker.remove(&(side.worker, id));
     }
     state.runs.remove(&id);
+}
+
+/// The saves of VMs that can be restored while the disk has this placement.
+pub(crate) fn saves_at(state: &State, disk: DiskId, placement: PlacementId) -> impl Iterator<Item = SavedDisk> + '_ {
+    let rows = state.saved_disks.from_key(&(disk, Uuid::nil())).map(|(_, saved)| *saved);
+    rows.take_while(move |saved| saved.disk == disk).filter(move |saved| saved.placement == placement)
 }
 
 /// Records that the disk changes, so that no saved memory fits it any more.

@@ -7,6 +7,7 @@ use super::disks::lookup;
 use super::local_host;
 use super::several;
 use super::virsh;
+use crate::commands::common::confirm::Confirmation;
 use crate::commands::host::installed_qemu;
 use crate::commands::worker::admin::worker_of;
 use crate::context::Begun;
@@ -76,6 +77,8 @@ pub struct StartVm {
     /// libvirt's socket [default: virtqemud-sock or libvirt-sock in /run/libvirt]
     #[arg(long, value_name = "FILE")]
     libvirt_socket: Option<PathBuf>,
+    #[command(flatten)]
+    confirmation: Confirmation,
 }
 
 #[derive(Serialize)]
@@ -171,8 +174,7 @@ impl StartVm {
         let may_discard = qemu.is_some_and(|qemu| qemu.discards_safely());
         let mut xml = fill(context, &template, id, may_discard).await?;
         if super::vm_of(context, &id.to_string()).await.is_ok_and(|vm| vm.saved) {
-            let message = format!("VM {} was saved, and a start discards that memory", quoted(template.name()));
-            context.printer.warn(&message, "to continue a saved VM, use `virsh restore FILE` instead of a start");
+            self.confirm_loss_of_save(context, template.name()).await?;
         }
         if let Some(host) = &remote
             && !self.dry_run
@@ -211,6 +213,18 @@ impl StartVm {
             );
         }
         Ok(StartResult { id, name: template.name().to_owned(), xml: self.dry_run.then_some(xml) })
+    }
+
+    /// Asks at a terminal. Elsewhere it only warns, because systemd and Pacemaker must still start the VM.
+    async fn confirm_loss_of_save(&self, context: &Context, name: &str) -> Result<(), Failure> {
+        let name = quoted(name);
+        if self.dry_run || !self.confirmation.prompts() {
+            context.printer.warn(&format!("VM {name} was saved, and a start discards that memory"), "");
+            return Ok(());
+        }
+        let alternative = "to continue the VM instead, run `virsh restore FILE`, or `virsh start` after a managed save";
+        let action = format!("boot VM {name} and discard its saved memory");
+        self.confirmation.ask(&action, &[alternative.to_owned()]).await
     }
 
     /// The host in `--host`, unless it is this one.

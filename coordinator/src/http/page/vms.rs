@@ -183,6 +183,7 @@ fn vm_table(state: &State, ids: impl Iterator<Item = Uuid>) -> Html {
                     @if vm.disks.len() > DISKS_SHOWN { " and " (vm.disks.len() - DISKS_SHOWN) " more" }
                 }
                 (note(&vm.state_text))
+                @if vm.saved { small { "its memory is saved" } }
                 @if !vm.interrupted_on.is_empty() {
                     small { "went down with host " (vm.interrupted_on) }
                 } @else if !vm.hint.is_empty() {

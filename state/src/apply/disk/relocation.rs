@@ -2,10 +2,10 @@
 
 use crate::apply::ApplyContext;
 use crate::apply::replicas;
-use crate::plan::disk::relocation::saves_at;
 use crate::shared_storage::block;
 use crate::shared_storage::copies::user_of_other_copy;
 use crate::state::State;
+use crate::state::runs::saves_at;
 use crate::tables::catalog::Volume;
 use crate::tables::runs::SavedDisk;
 use crate::tables::txn::Marker;

@@ -3,7 +3,6 @@
 use super::condition::Condition;
 use super::usage::Usage;
 use super::usage::Use;
-use crate::plan::disk::relocation::saves_at;
 use crate::plan::replicas;
 use crate::plan::replicas::health;
 use crate::plan::replicas::locations;
@@ -18,6 +17,7 @@ use crate::shared_storage::confirmation::refuse_unconfirmed;
 use crate::shared_storage::luns;
 use crate::state::State;
 use crate::state::replicas::holding_replica;
+use crate::state::runs::saves_at;
 use crate::tables::attachments::Access;
 use crate::tables::attachments::Attachment;
 use crate::tables::catalog::Volume;

@@ -26,8 +26,6 @@ use crate::tables::cluster::workers::Worker;
 use crate::tables::locks::BLOCKERS_SHOWN;
 use crate::tables::locks::Mode;
 use crate::tables::locks::Resource;
-use crate::tables::runs::SavedDisk;
-use crate::tables::runs::Uuid;
 use crate::tables::txn::Marker;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
@@ -35,7 +33,6 @@ use sdm_proto::feature_level::LEVEL_10;
 use sdm_proto::feature_level::LEVEL_11;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
-use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Blocker;
@@ -211,12 +208,6 @@ fn check_workers(state: &State, disk: &Disk, from: &Domain, to: &Domain) -> Resu
     }
     let message = format!("worker {} is too old for a move that keeps sharing", newest.identity.name);
     Err(Refusal::new(Class::Precondition, Reason::WorkerTooOld, message).hint("upgrade the workers: sdm worker list"))
-}
-
-/// The saves of VMs that can be restored while the disk has this placement.
-pub(crate) fn saves_at(state: &State, disk: DiskId, placement: PlacementId) -> impl Iterator<Item = SavedDisk> + '_ {
-    let rows = state.saved_disks.from_key(&(disk, Uuid::nil())).map(|(_, saved)| *saved);
-    rows.take_while(move |saved| saved.disk == disk).filter(move |saved| saved.placement == placement)
 }
 
 const JOIN_HINT: &str =
