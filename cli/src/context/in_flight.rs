@@ -27,6 +27,8 @@ pub enum Begun {
     },
     /// The task of this replica.
     ReplicaTask(String),
+    /// The syncs of several VMs.
+    Backups,
     /// The exports that the restore of a file reads.
     FileRestore,
     /// Garbage collection.
@@ -103,6 +105,10 @@ impl InFlight {
             }
             Some(Begun::ReplicaTask(name)) => {
                 ("; the cluster continues".to_owned(), format!("check: sdm replica show {name}"), None)
+            }
+            Some(Begun::Backups) => {
+                let hint = "check: sdm vm backups; repeat the command for the other VMs".to_owned();
+                ("; the backups that have started continue".to_owned(), hint, None)
             }
             Some(Begun::FileRestore) => {
                 let hint = "repeat the command; if libguestfs does not start, run libguestfs-test-tool".to_owned();

@@ -5,6 +5,7 @@ use crate::commands::common::Mutation;
 use crate::commands::common::list::list_all;
 use crate::commands::common::submit::Change;
 use crate::commands::common::wait_for_outcome;
+use crate::context::Begun;
 use crate::context::Context;
 use crate::output::ExitCode;
 use crate::output::Failure;
@@ -66,6 +67,9 @@ pub(super) async fn back_up(context: &Context, change: &Change) -> Result<ExitCo
     });
     let mut result = BackedUp::default();
     let mut started = Vec::new();
+    if !header.dry_run {
+        context.in_flight.set(Begun::Backups);
+    }
     for vm in vms.await?.sorted_by(|vm| &vm.name).items.into_iter().filter(|vm| !vm.backup.is_empty()) {
         let own = v1::MutationHeader { request_id: Mutation::default().header()?.request_id, ..header.clone() };
         match start(context, &vm, own).await {
