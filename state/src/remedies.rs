@@ -3,6 +3,7 @@
 
 use crate::state::State;
 use crate::state::damage::is_written;
+use crate::state::replicas::holding_replica;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::IllegalReason;
 use crate::tables::catalog::Volume;
@@ -56,7 +57,14 @@ pub fn remedies(state: &State, disk: Option<&Disk>, volume: &Volume) -> Vec<(&'s
                 None => ("when its files are back, or to find a newer placement", "sdm backup reconcile".to_owned()),
             });
             let delete = disk.map(|disk| ("delete the disk", format!("sdm disk delete {}", disk.name)));
-            reconcile.into_iter().chain([("when the volume is intact", set_legal)]).chain(delete).collect()
+            // Without an author, files may be missing, and a revert would fail.
+            let is_deliberate = illegal_mark.is_some_and(|(by, _)| !by.is_empty());
+            let mut others = state.chain(volume.disk).filter(|row| row.id != volume.id);
+            let has_sound_base = others.all(|row| row.fault().is_none());
+            let revert = if is_deliberate && has_sound_base { revert_to_parent(state, volume) } else { None };
+            let revert = revert.map(|command| ("to discard the changes since the last snapshot", command));
+            let intact = ("when the volume is intact", set_legal);
+            reconcile.into_iter().chain([intact]).chain(revert).chain(delete).collect()
         }
     }
 }
@@ -133,12 +141,18 @@ pub fn set_legal_warning(state: &State, volume: VolumeId) -> Option<String> {
 /// the leaf as illegal just before a live merge switches the guest to the parent.
 fn revert_past_leaf(state: &State, leaf: &Volume) -> Option<String> {
     leaf.illegal_mark.as_ref().filter(|mark| mark.by == MARKED_BY_ATTACH)?;
+    let is_unshared = state.volume_users(leaf.parent?).nth(1).is_none();
+    if is_unshared { revert_to_parent(state, leaf) } else { None }
+}
+
+/// The command that discards an illegal leaf, if the snapshot below it can be used.
+fn revert_to_parent(state: &State, leaf: &Volume) -> Option<String> {
     let disk = state.disks.get(&leaf.disk).filter(|disk| disk.volumes.last() == Some(&leaf.id))?;
     let parent = state.snapshots_of(disk).last().filter(|row| Some(row.id) == leaf.parent)?;
     let snapshot = &parent.snapshot.as_ref()?.name;
     let is_usable = state.chain(disk.id).all(|row| row.legal || row.id == leaf.id);
-    let is_unshared = state.volume_users(parent.id).nth(1).is_none();
-    (is_usable && is_unshared).then(|| format!("sdm snapshot revert {} {snapshot}", disk.name))
+    let is_writable = !disk.template && holding_replica(state, disk.id).is_none();
+    (is_usable && is_writable).then(|| format!("sdm snapshot revert {} {snapshot}", disk.name))
 }
 
 /// Says what a reading has found in a volume of the disk, and what ends the finding.

@@ -58,6 +58,9 @@ fn point_state(point: &v1::ReplicaPoint) -> String {
             words.push(word.to_owned());
         }
     }
+    if !point.damaged_sources.is_empty() {
+        words.push(format!("copied from damaged {}", point.damaged_sources.join(",")));
+    }
     if !point.missing.is_empty() {
         words.push(format!("lacks {}", point.missing.join(",")));
     }

@@ -110,6 +110,7 @@ fn point(state: &State, row: &Replica, point: &Point, expired: &[&Name]) -> Opti
         frozen: layers.iter().filter_map(|layer| layer.snapshot.as_ref()?.frozen).min(),
         sync_id: point.sync.to_string(),
         damaged: !health::is_sound(state, row, point),
+        damaged_sources: point.damaged_sources.iter().map(ToString::to_string).collect(),
         held: row.policy.held.contains(&point.name),
         expired: expired.contains(&&point.name),
         ..Default::default()

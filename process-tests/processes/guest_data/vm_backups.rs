@@ -146,6 +146,7 @@ fn the_remedy_of_a_damaged_disk_names_the_point_from_before_the_finding() {
     fixture.done("vm backup web --to vault");
     fixture.fill("web-data", 2);
     fixture.done("disk move web-data --to bulk");
+    let damaged = text_of(&fixture.done("disk show web-data"), "id").to_owned();
     let leaf = fixture.leaf("web-data");
     run("qemu-io", &["-f", "qcow2", "-c", "write -P 9 0 4k", text(&leaf)]);
     assert_ne!(fixture.sdm.run(&["disk", "verify", "web-data"]).code, 0);
@@ -154,12 +155,24 @@ fn the_remedy_of_a_damaged_disk_names_the_point_from_before_the_finding() {
     fixture.done("disk detach web-data --host host-1");
     assert_eq!(fixture.sdm.run(&["vm", "backup", "web"]).code, 0);
 
-    let copied = fixture.sdm.run_for_people(&["vm", "restore", "web", "--disk", "vdb", "--as", "later"]);
-    assert!(copied.stderr.contains("may have the damage"), "{copied:?}");
     let check = await_check(&fixture.sdm, "VOLUME_DAMAGED", true);
     let (_, restore) = text_of(&check, "hint").split_once("by its backup: sdm ").unwrap();
     fixture.done(&format!("{restore} --yes"));
     fixture.assert_vm("web", [1, 1]);
+
+    // The damaged disk is gone, but the newest point still has its data.
+    fixture.done(&format!("disk delete {damaged} --yes"));
+    await_check(&fixture.sdm, "VOLUME_DAMAGED", false);
+    let points = fixture.backup_of("web")["points"].clone();
+    assert_eq!(points[0]["damaged_sources"], serde_json::json!([]));
+    assert_eq!(points[1]["damaged_sources"], serde_json::json!(["web-data"]));
+    assert!(fixture.for_people("vm backups web").contains("copied from damaged web-data"));
+    let copied = fixture.sdm.run_for_people(&["vm", "restore", "web", "--disk", "vdb", "--as", "last"]);
+    assert!(copied.stderr.contains("may have the damage"), "{copied:?}");
+    assert!(copied.stderr.contains(&format!("{}, which", text_of(&points[0], "name"))), "{copied:?}");
+    assert!(fixture.for_people("replica promote web --dry-run").contains("may have the damage"));
+    fixture.done("replica set web --keep 1");
+    assert_eq!(fixture.backup_of("web")["points"][0]["expired"], false);
 }
 
 #[test]
@@ -315,6 +328,35 @@ fn a_disk_that_has_lost_its_files_is_restored_from_its_last_point() {
     fixture.done("vm restore web --disk vdb --yes");
     fixture.assert_vm("web", [2, 1]);
     fixture.done("vm backup web");
+}
+
+#[test]
+fn the_remedies_of_an_illegal_disk_lead_to_its_snapshot_and_to_its_newest_backup() {
+    let Some(fixture) = Fixture::start() else { return };
+    fixture.define_vm("web", 1);
+    fixture.cluster.make_domain("far");
+    fixture.done("replica create first --vm web --to bulk --keep 9");
+    fixture.done("replica create second --vm web --to far --keep 9");
+    let follow_remedy = |command: &str| {
+        let volumes = fixture.done("disk show web-data")["volumes"].clone();
+        let leaf = volumes.as_array().unwrap().last().unwrap();
+        fixture.done(&format!("volume set-illegal {} --reason damaged", text_of(leaf, "id")));
+        let refused = fixture.refused("disk resize web-data 16M");
+        let hint = refused.hint();
+        let remedy = &hint[hint.find(command).unwrap_or_else(|| panic!("{hint}"))..];
+        fixture.done(&format!("{} --yes", remedy.split(';').next().unwrap()));
+    };
+    fixture.done("snapshot create web-data before");
+    fixture.fill("web-data", 2);
+    follow_remedy("snapshot revert");
+    fixture.assert_vm("web", [1, 1]);
+
+    fixture.done("replica sync first");
+    fixture.fill("web-data", 3);
+    fixture.done("replica sync second");
+    fixture.fill("web-data", 4);
+    follow_remedy("vm restore");
+    fixture.assert_vm("web", [1, 3]);
 }
 
 #[test]

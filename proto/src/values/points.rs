@@ -44,6 +44,11 @@ pub fn missing_disk_note(point: &str, disk: &impl std::fmt::Display) -> String {
     format!("point {point} has no backup of disk {disk}; an older point may have one")
 }
 
+#[must_use]
+pub fn damaged_source_note(point: &str, disk: &impl std::fmt::Display) -> String {
+    format!("point {point} may have the damage that was found earlier in disk {disk}")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

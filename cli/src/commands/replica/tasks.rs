@@ -271,7 +271,7 @@ impl RemoveReplica {
             let request = v1::PromoteReplicaRequest { header: Some(header), replica: replica.clone(), define_vm: true };
             context.cluster.promote_replica(&request).await
         };
-        if has_vm && !self.confirmed.prompts() {
+        if !self.confirmed.prompts() {
             notes::warn(context, &definitions::warnings(&header, &send).await);
         }
         self.confirmed.review(&header, &send).await?;

@@ -89,6 +89,9 @@ fn point_notes(replica: &v1::Replica, point: &v1::ReplicaPoint) -> String {
     if !point.disks.is_empty() && point.disks.len() < sources {
         notes.push(format!("only {}", point.disks.join(",")));
     }
+    if !point.damaged_sources.is_empty() {
+        notes.push(format!("copied from damaged {}", point.damaged_sources.join(",")));
+    }
     if !point.missing.is_empty() {
         notes.push(format!("lacks {}", point.missing.join(",")));
     }

@@ -64,6 +64,7 @@ pub(super) fn points(replica: &v1::Replica) -> Html {
                 @if point.held { " " (badge("held")) }
                 @if point.expired { " " (badge("expired")) }
                 (note(&point.method_reason))
+                @for disk in &point.damaged_sources { small { "copied from damaged " (disk) } }
             },
             html! { (point.method) @if point.has_vm { ", with the VM" } },
             html! { @if let Some(frozen) = point.frozen { @if frozen { "frozen" } @else { "crash-consistent" } } },

@@ -4,6 +4,7 @@ use sdm_proto::names::Name;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::values::points::damaged_source_note;
 use sdm_proto::values::points::find_point;
 use sdm_proto::wire::v1;
 use sdm_state::State;
@@ -39,14 +40,18 @@ pub(super) fn point<'r>(
 
 /// Says that the point was made from a disk with known damage.
 pub(super) fn damage_note(state: &State, replica: &Replica, disk: &ReplicaDisk, point: &Point) -> Option<String> {
-    if !health::may_have_copied_damage(state, disk.source, point) {
+    if !point.damaged_sources.contains(&disk.name) {
         return None;
     }
-    let earlier = match health::best_point(state, replica, disk) {
-        Some(earlier) => format!("the last point from before is {}, which you can pass to --point", earlier.name),
-        None => "no sound point is older".to_owned(),
-    };
-    Some(format!("point {} may have the damage that was found earlier in disk {}; {earlier}", point.name, disk.name))
+    let note = damaged_source_note(point.name.as_str(), &disk.name);
+    // A later point can have the same data without a finding, as after a restore of this one.
+    let position = replica.points.iter().position(|other| other.name == point.name)?;
+    Some(match health::best_point(state, &replica.points[..position], disk) {
+        Some(earlier) => {
+            format!("{note}; the last point from before is {}, which you can pass to --point", earlier.name)
+        }
+        None => note,
+    })
 }
 
 /// The names in the replica of the disks that the user means: by those names, their present ones, or the VM's devices.

@@ -67,7 +67,8 @@ pub(super) fn add_point(
     replica.epoch = state.meta.epoch;
     replica.sync_error = None;
     if is_level_10 {
-        replica.points.push(Point { disks: targets, ..point.clone() });
+        let damaged_sources = damaged_sources(state, replica, copies);
+        replica.points.push(Point { disks: targets, damaged_sources, ..point.clone() });
         renewals::hold_sound_point(state, replica, task, &point.name, copies);
         renewals::report_lost_writes(state, task, copies);
         remove_merged_points(state, replica);
@@ -78,6 +79,19 @@ pub(super) fn add_point(
         replica.points.push(point.clone());
         level9::expire_points(state, replica);
     }
+}
+
+/// The point keeps this list, because a restore replaces the damaged disk, and its findings end with that disk.
+fn damaged_sources(state: &State, replica: &Replica, copies: &[PointCopy]) -> Vec<Name> {
+    let mut names = Vec::new();
+    for disk in replica.current_disks() {
+        let is_copied = copies.iter().any(|copy| copy.source == disk.source);
+        let mut faults = state.chain(disk.source).filter_map(|row| row.fault());
+        if is_copied && faults.any(|fault| fault.is_unverifiable) {
+            names.push(disk.name.clone());
+        }
+    }
+    names
 }
 
 /// Returns a retired entry for each chain that a new one replaces.

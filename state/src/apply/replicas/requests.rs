@@ -223,6 +223,7 @@ fn new_point(state: &State, replica: &Replica, txn: &Txn, local_s: u64, compare:
         disks: Vec::new(),
         missing: missing.map(|disk| disk.name.clone()).collect(),
         sequence: backs_up_vms(state).then(|| next_sequence(state)),
+        damaged_sources: Vec::new(),
     })
 }
 

@@ -253,22 +253,27 @@ pub(crate) fn domain_hint(state: &State, domain: DomainId) -> Option<&'static st
     is_used.then_some("sdm vm backup --all --to DOMAIN, or sdm vm backup --all --off")
 }
 
-/// The command that replaces this disk of a VM by its backup, if it has a sound one from before any damage of the disk.
+/// The command that replaces this disk of a VM by its newest sound backup from before any damage of the disk.
 fn restore_command(state: &State, disk: DiskId) -> Option<String> {
+    if !backs_up_vms(state) {
+        return None;
+    }
     let command = |replica: &Replica| {
         let definition = &state.definitions.get(&replica.vm?)?.definition;
         let own = replica.current_disks().find(|own| present_source(state, own) == disk)?;
-        let point = &health::best_point(state, replica, own)?.name;
+        let point = health::best_point(state, &replica.points, own)?;
         let has_other_backup = replicas_of_vm(state, definition.id).count() > 1;
         let from = if has_other_backup { format!(" --from {}", replica.name) } else { String::new() };
         let vm = runs::definition_word(state, definition);
-        Some(format!(
-            "sdm vm restore {vm} --disk {} --point {point}{from}",
-            shell_word(&definition.drive_of(disk)?.device)
+        let device = shell_word(&definition.drive_of(disk)?.device);
+        Some((
+            (point.sequence, point.unix_ms),
+            format!("sdm vm restore {vm} --disk {device} --point {}{from}", point.name),
         ))
     };
-    let mut replicas = runs::definitions_of(state, disk).flat_map(|vm| replicas_of_vm(state, vm.id));
-    replicas.find_map(command).filter(|_| backs_up_vms(state))
+    let replicas = runs::definitions_of(state, disk).flat_map(|vm| replicas_of_vm(state, vm.id));
+    let (_, newest) = replicas.filter_map(command).max()?;
+    Some(newest)
 }
 
 /// Adds the command that replaces this disk of a VM by its backup.

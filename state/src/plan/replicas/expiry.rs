@@ -69,6 +69,10 @@ pub fn expired_points<'r>(state: &State, replica: &'r Replica) -> Vec<&'r Name> 
         };
         protected.extend(sound.iter().rfind(|point| point.unix_ms < found_ms).map(|point| &point.name));
     }
+    // The finding ends with the source, but the damage stays in those points.
+    for disk in replica.disks.iter().filter(|disk| disk.is_wanted() && records_all_readings(state)) {
+        protected.extend(health::best_point(state, &replica.points, disk).map(|point| &point.name));
+    }
     let mut expired = Vec::new();
     for (point, is_kept) in sound.into_iter().zip(replica.policy.keep.select(&times)) {
         if !is_kept && !protected.contains(&&point.name) {

@@ -137,19 +137,12 @@ pub fn newest_sound_point<'r>(state: &State, replica: &'r Replica) -> Option<&'r
     replica.points.iter().rfind(|point| is_sound(state, replica, point))
 }
 
-/// Whether the point was made after the source had damage that no checksum shows, so that its sync may have copied that.
+/// The point to recommend for one disk: the newest sound one of `points` whose source had no known damage.
 #[must_use]
-pub fn may_have_copied_damage(state: &State, source: DiskId, point: &Point) -> bool {
-    state.chain(source).filter_map(Volume::fault).any(|fault| fault.is_unverifiable && fault.unix_ms <= point.unix_ms)
-}
-
-/// The point to recommend for one disk: its newest sound one that cannot have damage of the source.
-#[must_use]
-pub fn best_point<'r>(state: &State, replica: &'r Replica, disk: &ReplicaDisk) -> Option<&'r Point> {
+pub fn best_point<'r>(state: &State, points: &'r [Point], disk: &ReplicaDisk) -> Option<&'r Point> {
     let target = disk.target?;
-    let is_good =
-        |point: &&Point| is_sound_on(state, target, point) && !may_have_copied_damage(state, disk.source, point);
-    replica.points.iter().rfind(is_good)
+    let is_good = |point: &&Point| is_sound_on(state, target, point) && !point.damaged_sources.contains(&disk.name);
+    points.iter().rfind(is_good)
 }
 
 /// Says that the replica is damaged, which point can still be restored, and what repairs it.

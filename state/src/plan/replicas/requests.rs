@@ -44,6 +44,7 @@ use sdm_proto::names::Name;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::values::points::damaged_source_note;
 use sdm_proto::values::retention::DAY_S;
 use std::collections::BTreeSet;
 
@@ -356,6 +357,9 @@ pub(crate) fn warnings(state: &State, name: &Name, change: &ReplicaChange) -> Ve
         }
         ReplicaChange::Promote => {
             let mut all = vec!["the source disks are no longer backed up by this replica".to_owned()];
+            if let Some(point) = state.replicas.get(name).and_then(|replica| replica.points.last()) {
+                all.extend(point.damaged_sources.iter().map(|disk| damaged_source_note(point.name.as_str(), disk)));
+            }
             let targets = state.replicas.get(name).into_iter().flat_map(Replica::targets);
             for disk in targets.filter_map(|id| state.disks.get(&id)) {
                 if state.refuse_long_chain(disk, 1).is_err() {

@@ -18,6 +18,7 @@ use sdm_mirror::blocking;
 use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
+use sdm_proto::values::points::damaged_source_note;
 use sdm_proto::values::points::missing_disk_note;
 use sdm_proto::wire::v1;
 use serde::Serialize;
@@ -120,6 +121,9 @@ pub(super) async fn restore(
     }
     for disk in &point.missing {
         context.printer.warn(&missing_disk_note(&point.name, disk), "");
+    }
+    for disk in &point.damaged_sources {
+        context.printer.warn(&damaged_source_note(&point.name, disk), "");
     }
     guestfish::require_installed()?;
     let path = directory.join(wanted.name());
