@@ -120,7 +120,9 @@ fn has_anchor(state: &State, disk: &ReplicaDisk, shared: &SharedAnchor, leaf: &K
     let parent = state.chain(disk.source).find(|row| Some(row.id) == leaf.row.parent);
     let is_unnamed =
         parent.is_some_and(|row| row.snapshot.is_none() && own_layer(state, disk.source, row.id).is_some());
-    is_unnamed || layers_up_to(state, disk.source, shared.snapshot).is_some()
+    // The leaf's parent has left the chain if the anchor was merged into an older one.
+    let is_renewed = state.meta.feature_level >= LEVEL_12 && renewed_volume(state, disk.source).is_some();
+    is_unnamed || is_renewed || layers_up_to(state, disk.source, shared.snapshot).is_some()
 }
 
 /// A kept leaf must not hold up the detach of its domain, or a drain, and its placement must hold no other space.

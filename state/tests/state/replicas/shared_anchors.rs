@@ -179,7 +179,7 @@ impl Site {
         let mut method = None;
         while let Some(txn) = self.next_step(replica) {
             let spec = self.fixture.txn(txn).spec.clone();
-            if let Spec::AddPoint { .. } = spec {
+            if let Spec::AddPoint { .. } | Spec::RenewAnchors { .. } = spec {
                 self.fixture.collect();
             }
             if let (Some(changes), Spec::AddPoint { point, .. }) = (self.answer(txn, fault), spec) {
@@ -253,6 +253,8 @@ fn a_replica_that_is_never_synced_keeps_a_limited_number_of_leaves() {
     assert_eq!((site.kept_leaves(), site.chain().len(), site.slow_commits), (3, 3, 0));
     assert_eq!(site.sync("far", Fault::None), Some(Method::Increment));
     assert_eq!((site.kept_leaves(), site.chain().len(), site.slow_commits), (1, 2, 1));
+    // The parent of its kept leaf has left the chain.
+    assert_eq!(site.sync("near", Fault::None), Some(Method::Increment));
 }
 
 #[test]
