@@ -12,6 +12,7 @@ use crate::tables::gc::proof::Proof;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::token::Token;
+use std::collections::BTreeMap;
 
 /// The disk whose present placement is the reason to delete the garbage.
 fn successor(row: &Garbage) -> Option<DiskId> {
@@ -21,11 +22,18 @@ fn successor(row: &Garbage) -> Option<DiskId> {
     }
 }
 
+/// The disks that an operator can restore from the trash, with their domains.
+fn trashed_disks(state: &State) -> BTreeMap<DiskId, DomainId> {
+    state.garbage.values().filter_map(|row| Some((row.trash.as_ref()?.disk.id, row.place.domain))).collect()
+}
+
 /// Call it on the state of a restored cluster.
 pub(in crate::apply) fn void_all(state: &mut State) {
+    let trashed = trashed_disks(state);
     for row in state.garbage.clone().values() {
-        // The old placement of a disk that was deleted before the backup is nobody's last copy.
-        let is_of_deleted_disk = successor(row).is_some_and(|disk| !state.disks.contains(&disk));
+        // A disk that was permanently deleted before the backup cannot return, so it needs no old placement.
+        let is_of_deleted_disk =
+            successor(row).is_some_and(|disk| !state.disks.contains(&disk) && !trashed.contains_key(&disk));
         if row.trash.is_some() {
             // The old cluster may have restored or held the disk after the backup.
             hold(state, row.id, &Doubt::TrashOfBackup);
@@ -37,9 +45,10 @@ pub(in crate::apply) fn void_all(state: &mut State) {
 
 /// Holds the old placements, in other domains, of the disks that this domain may have lost.
 pub(in crate::apply) fn void_moves_into(state: &mut State, context: &mut ApplyContext, domain: DomainId) {
-    let has_moved_there = |row: &&Garbage| {
-        row.place.domain != domain && successor(row).and_then(|disk| state.domain_of_disk(disk)) == Some(domain)
-    };
+    let trashed = trashed_disks(state);
+    let domain_of = |disk| state.domain_of_disk(disk).or(trashed.get(&disk).copied());
+    let has_moved_there =
+        |row: &&Garbage| row.place.domain != domain && successor(row).and_then(domain_of) == Some(domain);
     let ids: Vec<Token> = state.garbage.values().filter(has_moved_there).map(|row| row.id).collect();
     for id in ids {
         context.workers_changed |= hold(state, id, &Doubt::SuccessorLost);

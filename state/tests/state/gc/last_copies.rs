@@ -397,6 +397,25 @@ fn no_deletion_removes_the_last_copy_without_an_order() {
 }
 
 #[test]
+fn the_old_copy_of_a_moved_disk_stays_while_the_disk_can_return_from_a_lost_trash() {
+    let mut site = Site::new(None);
+    let [from, to, _] = site.domains()[..] else { panic!("three domains") };
+    let (size, format, description) = (1 << 20, Format::Raw, String::new());
+    site.begin(Spec::CreateDisk { name: name("web"), domain: from, size, format, preallocated: false, description });
+    site.work(|_| true);
+    let disk = site.world.state.disks.values().next().unwrap().id;
+    site.begin(Spec::MoveDisk { disk, to });
+    site.work(|_| true);
+    assert!(site.begin(Spec::DeleteDisk { disk }));
+    site.lose(to);
+    site.restore();
+    let garbage = site.world.state.garbage.values().find(|row| row.trash.is_some()).unwrap().id;
+    assert!(site.begin(Spec::Garbage(GarbageOrder::RestoreDisk { garbage, name: None })));
+    site.finish();
+    assert!(site.storage.values().any(|directory| directory.disk == disk && directory.domain == from));
+}
+
+#[test]
 fn the_histories_find_a_bug_in_each_kind_of_proof() {
     for planted in [Planted::Replaced, Planted::NeverCommitted, Planted::Ordered] {
         let panic = catch_unwind(|| driver().run(|_| Site::new(Some(planted)))).err();
