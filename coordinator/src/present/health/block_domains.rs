@@ -71,8 +71,8 @@ fn foreign_records_warning(state: &State, domain: &Domain) -> Option<(String, St
     let name = &domain.name;
     if state.garbage_in(domain.id).any(|row| row.doubt() == Some(&Doubt::RecordsOfDisk)) {
         let message = format!(
-            "a disk has space on the LUNs of domain {name} that the catalog calls free, as after a return of all hosts \
-             or of the LUNs to an old copy"
+            "a disk may have space on the LUNs of domain {name} that the catalog calls free, as after a return of all \
+             hosts or of the LUNs to an old copy"
         );
         let hint = format!("sdm domain maintenance {name} && sdm domain accept {name} && sdm domain activate {name}");
         return Some((message, hint));

@@ -123,7 +123,7 @@ impl Doubt {
             Self::ForeignRecords => {
                 ("the collector", "its space has the records of another disk, which a deletion would erase")
             }
-            Self::RecordsOfDisk => ("the collector", "its space belongs to an existing disk; see `sdm status`"),
+            Self::RecordsOfDisk => ("the collector", "its space may belong to an existing disk; see `sdm status`"),
             Self::UnclaimedExtents => {
                 ("sdm domain accept", "they may hold data that the accepted LUNs do not describe")
             }
