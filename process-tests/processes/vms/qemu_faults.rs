@@ -15,13 +15,18 @@ use sdm_test_cluster::text_of;
 use sdm_test_processes::run;
 use sdm_test_processes::send;
 use sdm_test_processes::until;
+use sdm_test_processes::within;
 use serde_json::Value;
+use std::time::Duration;
 
 /// QEMU needs about half a second to read them, which is long enough to miss writes.
 const TABLES: u64 = 200;
 
 /// More than QEMU's cache holds, so that no scan of them ends within the guest's pause.
 const MANY_TABLES: u64 = 2_000;
+
+/// A deletion first commits `MANY_TABLES` cold tables, and only then scans the added leaf.
+const COLD_COMMIT_TIMEOUT: Duration = Duration::from_mins(15);
 
 const MOVE: &[&str] = &["disk", "move", "root", "--to", DOMAIN_2];
 
@@ -189,7 +194,9 @@ fn run_with_an_added_leaf(command: &[&str], volumes: usize) -> Option<Value> {
     host.make_idle(&vm);
     let scan = host.gate("live.scan.noted");
     added.open();
-    scan.await_reached();
+    within(COLD_COMMIT_TIMEOUT, "the scan of the added leaf", || {
+        scan.is_reached().then_some(()).ok_or_else(String::new)
+    });
     host.make_busy(&vm);
     scan.open();
     let result = running.finish().result();

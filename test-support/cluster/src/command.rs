@@ -20,6 +20,9 @@ use std::time::Instant;
 /// Timeout for a command.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(150);
 
+/// The time to exit for a command that has run beside a slow test, and has just been told to end.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Runs commands with a list of endpoints and a secret.
 #[derive(Debug, Clone, Default)]
 pub struct Sdm {
@@ -195,7 +198,7 @@ impl Started {
     /// Waits for the command to exit. Panics on timeout.
     #[track_caller]
     pub fn finish(mut self) -> Finished {
-        let time_left = COMMAND_TIMEOUT.saturating_sub(self.begun.elapsed());
+        let time_left = COMMAND_TIMEOUT.saturating_sub(self.begun.elapsed()).max(EXIT_TIMEOUT);
         let Some(status) = self.process.wait_for_exit(time_left) else {
             self.process.kill();
             let (stdout, stderr) = self.read_output();
