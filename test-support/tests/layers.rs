@@ -286,8 +286,9 @@ fn an_upward_call_is_found_in_each_form() {
 
 /// The files of the state that may name the unreleased level. Each comparison of levels must stay for the replay of old
 /// logs, so new behaviour goes into a few owners of rules instead of their callers.
-const FILES_WITH_NEW_LEVEL: [&str; 18] = [
+const FILES_WITH_NEW_LEVEL: [&str; 19] = [
     "apply/cluster/later_changes.rs",
+    "apply/disk/projections.rs",
     "apply/replicas/requests.rs",
     "apply/retirement.rs",
     "apply/room.rs",

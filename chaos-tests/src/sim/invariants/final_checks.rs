@@ -17,10 +17,12 @@ use crate::sim::storage::nfs::NfsVersion;
 use crate::verify;
 use crate::workload::Answer;
 use crate::workload::Endpoints;
+use crate::workload::submit;
 use sdm_client::services::domains;
 use sdm_client::services::events;
 use sdm_client::services::locks;
 use sdm_client::services::snapshots;
+use sdm_client::services::volumes;
 use sdm_host_io::driver::DomainFile;
 use sdm_host_io::driver::OpenHow;
 use sdm_proto::reason::Reason;
@@ -294,10 +296,29 @@ async fn check_domain(shared: &Shared, members: &mut Endpoints, domain: &str) {
                 );
             }
             // Metadata that a full or failing storage rejected is rewritten after a delay.
-            Ok(_) => {}
+            Ok(found) => {
+                let has_old_size = |finding: &&v1::DomainFinding| finding.message.contains("in CAP or FORMAT");
+                for finding in found.iter().filter(has_old_size).filter(|_| shared.plan.is_block(domain)) {
+                    repair_after_upgrade(shared, members, &finding.disk).await;
+                }
+            }
         }
         tokio::time::sleep(PROJECTED_EVERY).await;
     }
+}
+
+/// Below level 12, an aborted commit under a guest can leave a staged `.meta` file, and a hung write can restore an old
+/// size on a LUN. Those levels are frozen, so the operator repairs the disk, as the changelog says.
+async fn repair_after_upgrade(shared: &Shared, members: &mut Endpoints, disk: &str) {
+    if shared.plan.levels_behind == 0 {
+        return;
+    }
+    let repair = |link, header| {
+        let request = v1::RepairProjectionRequest { header, disk: disk.to_owned() };
+        async move { volumes(link).repair_projection(request).await }
+    };
+    // The check that follows reports a repair that has failed.
+    _ = submit(members, &shared.history, repair).await;
 }
 
 async fn findings(shared: &Shared, members: &mut Endpoints, domain: &str) -> Result<Vec<v1::DomainFinding>, String> {
@@ -405,6 +426,12 @@ async fn catalog(shared: &Shared, members: &mut Endpoints, expected_disks: &Expe
         let begun = tokio::time::Instant::now();
         let mut differs = verify::storage_differs(&shared.storage.files, Path::new(path), id, &own).await;
         while !differs.is_empty() && begun.elapsed() < verify::SETTLE_TIME {
+            let has_staged_file = |disk: &&&v1::Disk| {
+                differs.iter().any(|why| why.starts_with(&format!("disk {}:", disk.name)) && why.contains(".meta.new-"))
+            };
+            for disk in own.iter().filter(has_staged_file).filter(|_| shared.plan.workload.has_vms()) {
+                repair_after_upgrade(shared, members, &disk.name).await;
+            }
             tokio::time::sleep(PROJECTED_EVERY).await;
             differs = verify::storage_differs(&shared.storage.files, Path::new(path), id, &own).await;
         }

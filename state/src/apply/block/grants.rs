@@ -13,6 +13,7 @@ use super::discard;
 use super::guests;
 use super::keys;
 use crate::apply::ApplyContext;
+use crate::apply::disk::projections;
 use crate::apply::retirement::Retired;
 use crate::apply::retirement::retire;
 use crate::plan;
@@ -120,6 +121,7 @@ pub(in crate::apply) fn grant(state: &mut State, context: &mut ApplyContext, own
                 guest: None,
                 is_sent: matches!(order, Order::SendPlacement(_)),
                 successor: successor.clone(),
+                projected_disk: projections::projected_disk(state, owner),
             };
             put_grant(state, grant);
         }
@@ -317,6 +319,7 @@ pub(in crate::apply) fn released(
     }
     if report.is_result() && grant.growth().is_none() {
         remove_grant(state, &grant);
+        projections::follow_late_write(state, &grant);
         context.workers_changed = true;
     } else if report.is_final() {
         let failed_releases = grant.failed_releases.saturating_add(1);
@@ -390,6 +393,7 @@ pub(in crate::apply) fn fence(state: &mut State, worker: WorkerId, is_fenced: im
     for grant in fenced {
         remove_grant(state, &grant);
         keys::note_fenced(state, &grant);
+        projections::follow_late_write(state, &grant);
         // The host may have extended the volume without a report.
         if grant.growth().is_some() && !failpoint::skips("plant.forget-extensions") {
             put_grant(state, guests::with_fence(grant.clone(), Fence::NeedsWorker));

@@ -68,6 +68,7 @@ fn needed_grants(state: &State, disk: DiskId) -> Vec<NeededGrant> {
             guest: Some(GuestUse { disk, is_open: true, growth }),
             is_sent: false,
             successor: None,
+            projected_disk: None,
         };
         Some(NeededGrant { grant, has_incoming_data: used.incoming_bytes > 0 })
     };

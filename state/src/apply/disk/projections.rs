@@ -15,14 +15,17 @@ use crate::tables::catalog::IllegalMark;
 use crate::tables::catalog::IllegalReason;
 use crate::tables::catalog::Volume;
 use crate::tables::projections::Projection;
+use crate::tables::shared_storage::extents::Grant;
 use crate::tables::txn::Phase;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
 use crate::tables::txn::description::InPlace;
+use crate::tables::txn::live::Operation;
 use crate::tables::work::Attempt;
 use crate::tables::work::Owner;
 use crate::tables::work::Work;
 use sdm_proto::feature_level::LEVEL_11;
+use sdm_proto::feature_level::LEVEL_12;
 use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
@@ -160,6 +163,16 @@ impl State {
         if refusal.is_any(&TARGET_MISSING) {
             return;
         }
+        // A commit under a guest records itself in the `.meta` of its base.
+        if self.meta.feature_level >= LEVEL_12
+            && let Some(live) = txn.live()
+            && matches!(live.operation, Operation::MergeByCommit | Operation::SnapshotByCommit)
+        {
+            let placements: Vec<_> = live.disks.iter().filter_map(|id| Some(self.disks.get(id)?.placement)).collect();
+            for placement in placements {
+                self.want_projection(placement);
+            }
+        }
         let Some(disk) = txn.spec.describe().in_place.and_then(InPlace::disk) else { return };
         let began = self.work_of(Owner::Step(txn.id)).is_some_and(|work| work.attempts > 0);
         if began && let Some(placement) = self.disks.get(&disk).map(|row| row.placement) {
@@ -244,5 +257,20 @@ impl State {
                 left -= usize::from(self.assign(context, Owner::Projection(id)));
             }
         }
+    }
+}
+
+/// The value of [`Grant::projected_disk`] for an attempt of this work.
+pub(in crate::apply) fn projected_disk(state: &State, owner: Owner) -> Option<DiskId> {
+    let Owner::Projection(placement) = owner else { return None };
+    state.placements.get(&placement).map(|row| row.disk).filter(|_| state.meta.feature_level >= LEVEL_12)
+}
+
+/// Rewrites the metadata of a disk that got another placement while an abandoned projection could still write. On a LUN,
+/// the placements share the `.meta` of a linked volume.
+pub(in crate::apply) fn follow_late_write(state: &mut State, ended: &Grant) {
+    let Some(placement) = ended.projected_disk.and_then(|id| Some(state.disks.get(&id)?.placement)) else { return };
+    if !ended.placements.contains(&placement) && state.domain_of_placement(placement) == Some(ended.domain) {
+        state.want_projection(placement);
     }
 }

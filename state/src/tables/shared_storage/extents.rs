@@ -170,6 +170,9 @@ pub struct Grant {
     /// See [`sdm_proto::block::GrantedExtents::successor`]. From level 10 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub successor: Option<PlacementMap>,
+    /// The disk whose metadata the attempt rewrites. Set from level 12 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub projected_disk: Option<DiskId>,
 }
 
 /// A host's right to map one placement of a disk, or to extend one of its volumes (docs/adr/0031).

@@ -157,6 +157,34 @@ fn size_of_a_base_that_a_commit_has_grown_is_projected_also_after_the_next_snaps
 }
 
 #[test]
+fn metadata_is_rewritten_when_a_hung_projection_of_a_replaced_placement_has_ended() {
+    for is_fenced in [false, true] {
+        let mut fixture = BlockFixture::new(64);
+        let disk = fixture.fixture.disks[0];
+        fixture.commit(Spec::RenameDisk { disk, name: name("renamed") });
+        let hung = fixture.fixture.world.state.grants.values().next().unwrap().clone();
+        let hung_host = *HOSTS.iter().find(|host| worker_id(host) == hung.worker).unwrap();
+        fixture.commit(snapshot(&fixture, 0));
+        for host in HOSTS.repeat(3) {
+            for assignment in fixture.fixture.world.assignments(host).into_iter().filter(|at| at.token != hung.id) {
+                fixture.answer(host, &assignment);
+            }
+        }
+        let state = &fixture.fixture.world.state;
+        assert!(state.projections.is_empty() && state.grants.contains(&hung.id));
+
+        if is_fenced {
+            fixture.reboot(hung_host);
+        } else {
+            let release = fixture.fixture.world.assignments(hung_host).pop().unwrap();
+            fixture.answer(hung_host, &release);
+        }
+        let state = &fixture.fixture.world.state;
+        assert!(state.projections.contains(&state.disks.get(&disk).unwrap().placement), "{is_fenced}");
+    }
+}
+
+#[test]
 fn seal_frees_no_extent_that_an_attempt_was_told() {
     let mut fixture = extended();
     fixture.report("w1");
