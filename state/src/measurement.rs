@@ -7,6 +7,7 @@
 use crate::command::Leaf;
 use crate::command::Measurement;
 use crate::plan::shared_storage::block_guests;
+use crate::shared_storage::records::may_include_headroom;
 use crate::state::State;
 use crate::tables::attachments::Access;
 use crate::tables::catalog::CHANGE_BYTES_MIN;
@@ -102,4 +103,18 @@ pub fn is_worth_recording(state: &State, measurement: &Measurement) -> bool {
         old.virtual_size != new.virtual_size || old.allocated_bytes.abs_diff(new.allocated_bytes) >= CHANGE_BYTES_MIN
     };
     measurement.leaf.writer.is_none() || state.volumes.get(&new.id).is_some_and(differs)
+}
+
+/// Whether a guest's writes, a merge or a seal explain the sizes that a restored cluster has found for a volume.
+#[must_use]
+pub fn was_written_since_backup(state: &State, volume: &Volume, file_size: u64, allocated_bytes: u64) -> bool {
+    if volume.has_checksum() {
+        return false;
+    }
+    if file_size < volume.file_size {
+        return may_include_headroom(state, volume);
+    }
+    let differs = file_size > volume.file_size || volume.allocated_bytes.abs_diff(allocated_bytes) >= CHANGE_BYTES_MIN;
+    // A snapshot keeps its sizes, because a later reconcile needs them to detect a commit into it.
+    differs && volume.snapshot.is_none()
 }

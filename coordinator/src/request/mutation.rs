@@ -511,8 +511,14 @@ mod tests {
             refuse_foreign_lock(&state, true, "").is_ok(),
             "the field is optional in a cluster that was never restored"
         );
-        state.meta.restored =
-            Some(Restored { ancestors: Vec::new(), epoch: 1, index: 9, clock_ms: 0, suspended: false });
+        state.meta.restored = Some(Restored {
+            ancestors: Vec::new(),
+            epoch: 1,
+            index: 9,
+            clock_ms: 0,
+            suspended: false,
+            fenced_hosts: [].into(),
+        });
         assert_eq!(
             refuse_foreign_lock(&state, true, "").map_err(|refusal| refusal.reason),
             Err("WRONG_CLUSTER".into())

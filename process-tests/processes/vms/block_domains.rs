@@ -34,7 +34,7 @@ fn done(rig: &Rig, line: &str) -> Value {
     rig.cluster.sdm().done(&split_arguments(line))
 }
 
-fn thin_vm(rig: &Rig) -> Vm {
+pub(super) fn thin_vm(rig: &Rig) -> Vm {
     done(rig, "disk create root --domain d1 --size 64M --format qcow2");
     let vm = rig.vm("web", &["root"]).confined_to(GUEST_BYTES);
     rig.host(HOST_1).start_vm(&vm);
@@ -48,7 +48,7 @@ fn volume_ids(rig: &Rig) -> Vec<String> {
 
 /// The virtual size of a disk, the end of QEMU's highest write, and the size of its leaf's device.
 #[track_caller]
-fn sizes(host: &LibvirtHost, vm: &Vm, device: &str) -> [u64; 3] {
+pub(super) fn sizes(host: &LibvirtHost, vm: &Vm, device: &str) -> [u64; 3] {
     let info = host.virsh(&["domblkinfo", vm.name(), device]);
     let numbers: Vec<u64> = info.split_whitespace().filter_map(|word| word.parse().ok()).collect();
     numbers.try_into().unwrap_or_else(|_| panic!("{info}"))
@@ -68,7 +68,7 @@ fn write(host: &LibvirtHost, vm: &Vm, offset: u64, bytes: u64) {
 
 /// Writes each MiB as soon as the device has room for it.
 #[track_caller]
-fn fill(host: &LibvirtHost, vm: &Vm, mibs: Range<u64>) {
+pub(super) fn fill(host: &LibvirtHost, vm: &Vm, mibs: Range<u64>) {
     for mib in mibs {
         until(&format!("the device has room for MiB {mib}"), || match unwritten(host, vm) {
             bytes if bytes >= MIB * 3 / 2 => Ok(()),
@@ -80,7 +80,7 @@ fn fill(host: &LibvirtHost, vm: &Vm, mibs: Range<u64>) {
 
 /// Takes the space up to just before this offset of the device, so that the guest soon passes it.
 #[track_caller]
-fn approach(host: &LibvirtHost, vm: &Vm, offset: u64, first_mib: u64) {
+pub(super) fn approach(host: &LibvirtHost, vm: &Vm, offset: u64, first_mib: u64) {
     vm.await_writes(2);
     let mut next = first_mib * MIB;
     // A write past the device's end would fail unnoticed.
@@ -102,7 +102,7 @@ fn start_members(rig: &mut Rig) {
 
 /// Ends the guest, and checks its writes, the filled MiB, and that the LUN has no spare extent and no old byte in a volume.
 #[track_caller]
-fn verify(rig: &Rig, vm: &Vm, filled: Range<u64>) {
+pub(super) fn verify(rig: &Rig, vm: &Vm, filled: Range<u64>) {
     rig.verify(&[vm]);
     let content = std::fs::read(rig.export("root")).expect("the export is readable");
     let expected = vec![PATTERN; MIB as usize];

@@ -49,7 +49,7 @@ fn drop_lockspaces(host: &LibvirtHost) {
 }
 
 #[track_caller]
-fn confirm_down(rig: &Rig, host: &str) {
+pub(super) fn confirm_down(rig: &Rig, host: &str) {
     let worker = rig.sdm.done(&["worker", "show", host]);
     rig.sdm.done(&["worker", "confirm-down", host, "--session", text_of(&worker, "session_id"), "--reason", "off"]);
 }

@@ -1,16 +1,26 @@
 //! Tests guests that run while the cluster is restored from a backup, or while their worker loses its data directory.
 
+use super::block_domains::approach;
+use super::block_domains::fill;
+use super::block_domains::sizes;
+use super::block_domains::thin_vm;
+use super::block_domains::verify;
+use super::hook::await_log;
+use super::leases::confirm_down;
 use crate::membership::backup::await_worker;
 use sdm_test_cluster::Sdm;
 use sdm_test_cluster::rig::DOMAIN_1;
 use sdm_test_cluster::rig::DOMAIN_2;
+use sdm_test_cluster::rig::EXTENT_BYTES;
 use sdm_test_cluster::rig::HOST_1;
+use sdm_test_cluster::rig::HOST_2;
 use sdm_test_cluster::rig::Layout;
 use sdm_test_cluster::rig::Rig;
 use sdm_test_cluster::text_of;
 use sdm_test_processes::run;
 use sdm_test_processes::text;
 use sdm_test_processes::until;
+use std::ops::Range;
 use std::path::Path;
 use std::path::PathBuf;
 
@@ -130,6 +140,109 @@ fn a_snapshot_that_was_deleted_under_the_guest_does_not_return_with_later_data()
     let snapshots = rig.sdm.done(&["snapshot", "list", "data"]).to_string();
     assert!(snapshots.contains("was snapshot first") && !snapshots.contains("\"first\""), "{snapshots}");
     web.await_writes(3);
+}
+
+#[test]
+fn a_thin_guest_that_pauses_during_a_restore_resumes_after_the_release() {
+    let Some(mut rig) = Rig::start(Layout::block()) else { return };
+    let vm = thin_vm(&rig);
+    let file = rig.cluster.path("state.backup");
+    rig.sdm.done(&["backup", "create", text(&file)]);
+    rig.cluster.kill(HOST_1);
+    rig.cluster.kill_members();
+    let host = rig.host(HOST_1);
+    let [_, _, device] = sizes(host, &vm, "vda");
+    approach(host, &vm, device, 48);
+    host.await_state(&vm, "paused (I/O error)");
+    restore(&mut rig, &file);
+
+    rig.sdm.done(&["backup", "reconcile"]);
+    rig.sdm.done(&["backup", "reconcile", "--release"]);
+    vm.await_writes(3);
+    verify(&rig, &vm, 0..0);
+}
+
+#[test]
+fn a_thin_guest_that_has_outlived_its_run_stays_paused_after_a_restore() {
+    // The second host seals the volume.
+    let Some(mut rig) = Rig::start(Layout { hosts: 2, ..Layout::block() }) else { return };
+    let vm = thin_vm(&rig);
+    let file = rig.cluster.path("state.backup");
+    rig.sdm.done(&["backup", "create", text(&file)]);
+    rig.cluster.kill(HOST_1);
+    let [_, _, device] = sizes(rig.host(HOST_1), &vm, "vda");
+    approach(rig.host(HOST_1), &vm, device, 48);
+    rig.host(HOST_1).await_state(&vm, "paused (I/O error)");
+    rig.cluster.await_worker_state(HOST_1, "lost");
+    confirm_down(&rig, HOST_1);
+    rig.start_worker(HOST_1);
+    await_log(&rig, HOST_1, "suspending a VM that has no run");
+    rig.cluster.kill(HOST_2);
+    rig.cluster.kill(HOST_1);
+    rig.cluster.kill_members();
+    restore(&mut rig, &file);
+
+    rig.sdm.done(&["backup", "reconcile"]);
+    rig.sdm.done(&["backup", "reconcile", "--release"]);
+    // The worker compares its VMs with the runs several times while another VM starts and writes.
+    rig.cluster.await_reach(DOMAIN_2, &[HOST_1]);
+    rig.sdm.done(&["disk", "create", "other", "--domain", DOMAIN_2, "--size", "16M", "--format", "qcow2"]);
+    let other = rig.vm("other", &["other"]);
+    rig.host(HOST_1).start_vm(&other);
+    other.await_writes(3);
+    rig.sdm.refused(&["vm", "snapshot", "web", "after"]).says(5, "RESTORED", &[]);
+    assert_eq!(rig.host(HOST_1).state(&vm).as_deref(), Some("paused (I/O error)"));
+}
+
+fn leaf_length(rig: &Rig) -> u64 {
+    rig.sdm.done(&["disk", "show", "root"])["volumes"][0]["file_size"].as_u64().expect("a number")
+}
+
+/// Fills `before`, takes a backup, fills `after`, ends the guest and restores the backup. Returns the length of the
+/// leaf in the backup and after its seal.
+fn restore_before_seal(rig: &mut Rig, before: Range<u64>, after: Range<u64>) -> (u64, u64) {
+    let vm = thin_vm(rig);
+    fill(rig.host(HOST_1), &vm, before.clone());
+    until("the catalog has the length of the device, with its headroom", || {
+        // A preview measures the leaf.
+        rig.sdm.done(&["snapshot", "create", "root", "preview", "--dry-run"]);
+        let [_, _, device] = sizes(rig.host(HOST_1), &vm, "vda");
+        if leaf_length(rig) == device { Ok(()) } else { Err(format!("{} and {device}", leaf_length(rig))) }
+    });
+    let (file, in_backup) = (rig.cluster.path("state.backup"), leaf_length(rig));
+    rig.sdm.done(&["backup", "create", text(&file)]);
+    fill(rig.host(HOST_1), &vm, after.clone());
+    verify(rig, &vm, before.start..after.end);
+    let sealed = leaf_length(rig);
+    rig.cluster.kill(HOST_1);
+    rig.cluster.kill_members();
+    restore(rig, &file);
+    (in_backup, sealed)
+}
+
+/// The second reconcile compares the LUN with the maps that the first one has stored.
+fn assert_reconciled(rig: &Rig, length: u64) {
+    for _ in 0..2 {
+        let reconciled = rig.sdm.done(&["backup", "reconcile"]);
+        assert_eq!(reconciled["illegal_disks"], 0, "{reconciled}");
+        assert_eq!(leaf_length(rig), length);
+    }
+}
+
+#[test]
+fn a_thin_volume_that_lost_its_headroom_after_the_backup_is_not_damaged() {
+    let Some(mut rig) = Rig::start(Layout::block()) else { return };
+    let (in_backup, sealed) = restore_before_seal(&mut rig, 16..24, 24..24);
+    assert!(sealed + EXTENT_BYTES < in_backup, "{sealed} and {in_backup}");
+    assert_reconciled(&rig, sealed);
+}
+
+#[test]
+fn a_thin_volume_that_was_extended_after_the_backup_gets_its_new_length() {
+    let Some(mut rig) = Rig::start(Layout::block()) else { return };
+    let (in_backup, sealed) = restore_before_seal(&mut rig, 16..24, 24..60);
+    assert!(sealed > in_backup, "{sealed} and {in_backup}");
+    assert_reconciled(&rig, sealed);
 }
 
 /// Follows the status's hint for a VM that was started after the backup, which must be the only one.

@@ -5,6 +5,10 @@
 
 use crate::shared_storage::block;
 use crate::state::State;
+use crate::tables::attachments::Access;
+use crate::tables::catalog::Disk;
+use crate::tables::catalog::Format;
+use crate::tables::catalog::Volume;
 use crate::tables::shared_storage::extents::Reuse;
 use crate::tables::txn::Spec;
 use crate::tables::txn::Txn;
@@ -179,6 +183,16 @@ pub fn compare(before: &State, after: &State, domain: DomainId, pages: &[RecordP
     Differences { layout, damaged: damaged_volumes(before, after, domain, &scan), unmapped }
 }
 
+/// Whether the catalog's length of the volume may include a guest's headroom, which a seal removes.
+pub(crate) fn may_include_headroom(state: &State, volume: &Volume) -> bool {
+    let may_be_unsealed = |disk: &Disk| {
+        let is_written = state.attachments_of(disk.id).any(|attachment| attachment.access == Access::Write);
+        let is_on_lun = state.domain_of(disk).is_some_and(|domain| domain.block.is_some());
+        is_on_lun && (is_written || disk.unmeasured_since.is_some())
+    };
+    volume.format == Format::Qcow2 && state.disks.get(&volume.disk).is_some_and(may_be_unsealed)
+}
+
 fn damaged_volumes(
     before: &State,
     after: &State,
@@ -207,7 +221,9 @@ fn damaged_volumes(
         let is_in_catalog = before.domain_of_placement(placement).is_some();
         // Accepted LUNs may be from before the volume grew.
         let has_known_length = is_in_catalog && !block::is_accepting(before, domain);
-        let bytes = if has_known_length { before.volumes.get(&volume).map_or(0, |row| row.file_size) } else { 0 };
+        let row = before.volumes.get(&volume).filter(|_| has_known_length);
+        // A restored cluster does not know which volumes were sealed after its backup.
+        let bytes = row.filter(|row| is_mapped || !may_include_headroom(before, row)).map_or(0, |row| row.file_size);
         Some(((placement, volume), scan.damage(allocation, bytes, is_mapped)?))
     };
     expected.into_iter().filter(|(id, _)| !garbage.contains(id)).filter_map(damage).collect()

@@ -23,6 +23,7 @@ use sdm_proto::wire::internal::v1 as wire;
 use sdm_proto::wire::internal::v1::found_image::Kind;
 use sdm_proto::wire::v1;
 use sdm_state::State;
+use sdm_state::measurement::was_written_since_backup;
 use sdm_state::shared_storage::block;
 use sdm_state::shared_storage::records;
 use sdm_state::shared_storage::records::Differences;
@@ -68,7 +69,7 @@ pub(crate) struct DomainInventory {
     unreadable: BTreeSet<(PlacementId, VolumeId)>,
     /// Known disks that have a placement here that is not in the catalog.
     later: BTreeSet<DiskId>,
-    /// Volumes that are larger than the catalog records.
+    /// Volumes that have other sizes than the catalog records.
     pub(crate) grown: Vec<GrownVolume>,
     /// The placements that a disk may have now: those of the catalog, and those that may be newer than the backup.
     pub(crate) placements: Vec<wire::FoundImage>,
@@ -237,6 +238,7 @@ impl DomainInventory {
         let what = match (image.kind(), lacks) {
             (Kind::Placement, None) => {
                 self.check_size(state, image, disk);
+                self.check_lengths(state, image);
                 return self.found.push(disk);
             }
             (Kind::Placement, Some(volume)) => format!("volume {volume} is missing"),
@@ -263,6 +265,21 @@ impl DomainInventory {
             self.grown.push(GrownVolume { volume: known.id, virtual_size, file_size, allocated_bytes });
             let words = format!("disk {}: grown to {virtual_size} bytes after the backup", disk_label(state, disk));
             self.add_item("grown", &image.name, words);
+        }
+    }
+
+    /// Finds the volumes that a guest has written after the backup. That is normal, so the report omits them.
+    fn check_lengths(&mut self, state: &State, image: &wire::FoundImage) {
+        if !self.compares_metadata {
+            return;
+        }
+        for found in image.volumes.iter().filter(|found| !found.format.is_empty()) {
+            let Some(known) = found.volume_id.parse().ok().and_then(|id| state.volumes.get(&id)) else { continue };
+            let wire::FoundVolume { file_size, allocated_bytes, .. } = *found;
+            if was_written_since_backup(state, known, file_size, allocated_bytes) {
+                let virtual_size = known.virtual_size;
+                self.grown.push(GrownVolume { volume: known.id, virtual_size, file_size, allocated_bytes });
+            }
         }
     }
 

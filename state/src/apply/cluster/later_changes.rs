@@ -4,11 +4,14 @@ use crate::apply::ApplyContext;
 use crate::apply::retirement::Retired;
 use crate::apply::retirement::hold;
 use crate::apply::retirement::retire;
+use crate::measurement::was_written_since_backup;
 use crate::runs::is_from_backup;
 use crate::state::State;
 use crate::tables::attachments::Attachment;
 use crate::tables::catalog::Disk;
 use crate::tables::catalog::IllegalReason;
+use crate::tables::catalog::Volume;
+use crate::tables::cluster::restore::GrownVolume;
 use crate::tables::cluster::restore::Unfinished;
 use crate::tables::gc::garbage::Files;
 use crate::tables::gc::garbage::Kind;
@@ -23,6 +26,7 @@ use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::TxnId;
+use sdm_proto::ids::WorkerId;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
 
@@ -98,6 +102,22 @@ pub(in crate::apply) fn is_later_run(state: &State, begin: &BeginRun) -> bool {
 /// Whether the attachment's VM may have moved to another host since the backup.
 pub(in crate::apply) fn may_run_elsewhere(state: &State, attachment: &Attachment) -> bool {
     state.meta.feature_level >= LEVEL_12 && attachment.vm().is_some() && is_from_backup(state, attachment.token)
+}
+
+/// Records that a host of a restored cluster was fenced while its guests may live on.
+pub(in crate::apply) fn record_fenced_host(state: &mut State, worker: WorkerId) {
+    if state.meta.feature_level >= LEVEL_12
+        && let Some(restored) = &mut state.meta.restored
+    {
+        restored.fenced_hosts.insert(worker);
+    }
+}
+
+/// Whether the catalog takes the length that a reconcile has found for a volume whose virtual size is the same.
+pub(super) fn takes_length(state: &State, row: &Volume, found: &GrownVolume) -> bool {
+    state.meta.feature_level >= LEVEL_12
+        && row.virtual_size == found.virtual_size
+        && was_written_since_backup(state, row, found.file_size, found.allocated_bytes)
 }
 
 pub(super) fn drop_garbage(state: &mut State, garbage: &[Token]) {

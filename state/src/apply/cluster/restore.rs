@@ -58,6 +58,7 @@ use sdm_proto::reason::Reason;
 use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_proto::token::Token;
+use std::collections::BTreeSet;
 
 /// Why the volumes in the trash are illegal. The state compares this text, so it must not change.
 const UNCHECKED_TRASH: &str = "the storage was not checked since the restore";
@@ -128,8 +129,9 @@ impl State {
         let mut ancestors = meta.restored.take().map(|restored| restored.ancestors).unwrap_or_default();
         ancestors.push(old);
         let clock_ms = if restore.member.feature_level_max >= LEVEL_11 { meta.clock_ms } else { 0 };
+        let (epoch, index) = (meta.epoch, restore.index);
         meta.restored =
-            Some(Restored { ancestors, epoch: meta.epoch, index: restore.index, clock_ms, suspended: true });
+            Some(Restored { ancestors, epoch, index, clock_ms, suspended: true, fenced_hosts: BTreeSet::new() });
         meta.cluster_id = Some(restore.cluster_id);
         meta.epoch = meta.epoch.saturating_add(1);
         meta.applied_index = meta.applied_index.max(restore.index);
@@ -470,9 +472,10 @@ impl State {
     fn record_grown_sizes(&mut self, volumes: &[GrownVolume]) -> Result<Reply, Refusal> {
         check_volume_count(volumes.len())?;
         for grown in volumes {
-            let known = self.volumes.get(&grown.volume).filter(|row| row.virtual_size < grown.virtual_size);
-            if let Some(row) = known.filter(|row| self.is_leaf_everywhere(row.id)).cloned() {
-                let GrownVolume { virtual_size, file_size, allocated_bytes, .. } = *grown;
+            let Some(row) = self.volumes.get(&grown.volume).cloned() else { continue };
+            let GrownVolume { virtual_size, file_size, allocated_bytes, .. } = *grown;
+            let has_grown = row.virtual_size < virtual_size && self.is_leaf_everywhere(row.id);
+            if has_grown || later_changes::takes_length(self, &row, grown) {
                 self.put_volume(Volume { virtual_size, file_size, allocated_bytes, ..row });
             }
         }

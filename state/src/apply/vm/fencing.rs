@@ -5,6 +5,7 @@ use super::runs::end_side;
 use crate::apply::ApplyContext;
 use crate::apply::block::grants;
 use crate::apply::block::guests;
+use crate::apply::cluster::later_changes::record_fenced_host;
 use crate::apply::work::lease_fencing;
 use crate::runs;
 use crate::runs::fencing::covering_leases;
@@ -91,6 +92,7 @@ pub(in crate::apply) fn fence_gone_sides(state: &mut State, context: &mut ApplyC
         state.emit_event(Kind::WorkerFenced, format!("worker/{}", state.worker_label(worker)), None, evidence.clone());
         let disks = state.runs.get(&vm).map(|run| run.disks.clone()).unwrap_or_default();
         end_side(state, context, vm, worker, &evidence);
+        record_fenced_host(state, worker);
         host_fenced(state, vm, worker);
         guests::follow_attachments(state, context);
         grants::fence(state, worker, |_, grant| grant.guest.is_some_and(|guest| disks.contains_key(&guest.disk)));

@@ -2,6 +2,7 @@
 
 use crate::apply::ApplyContext;
 use crate::apply::block::keys;
+use crate::apply::cluster::later_changes::record_fenced_host;
 use crate::apply::domain::sanlock::give_host_ids;
 use crate::apply::work::lease_fencing::require_leases_of;
 use crate::runs::runs_at;
@@ -87,6 +88,7 @@ impl State {
         self.put_worker(worker);
         require_leases_of(self, id);
         keys::revoke_all(self, id);
+        record_fenced_host(self, id);
         self.fence(context, id, &evidence);
         context.workers_changed = true;
     }

@@ -102,7 +102,7 @@ fn check_disks(state: &State, worker: WorkerId, begin: &BeginRun) -> Result<(), 
         refuse_guest(state, disk)?;
         block_guests::refuse_unsealed(state, disk)?;
         if begin.kind == BeginKind::Found && domain.block.is_some() && used.access == Access::Write {
-            refuse_outlived_devices(state, begin, disk)?;
+            refuse_outlived_devices(state, worker, begin, disk)?;
         }
         if begin.kind != BeginKind::Found {
             check_usable(state, begin.vm, host, disk, domain, used.access)?;
@@ -340,10 +340,10 @@ pub(crate) fn check_room(state: &State, host: &Worker, more: usize) -> Result<()
 }
 
 /// The extents behind the devices of a VM that has outlived its run may have other owners by now.
-fn refuse_outlived_devices(state: &State, begin: &BeginRun, disk: &Disk) -> Result<(), Refusal> {
-    if state.meta.restored.is_some()
-        || state.attachments_of(disk.id).any(|attachment| attachment.vm() == Some(begin.vm))
-    {
+fn refuse_outlived_devices(state: &State, worker: WorkerId, begin: &BeginRun, disk: &Disk) -> Result<(), Refusal> {
+    let may_be_newer_than_backup =
+        state.meta.restored.as_ref().is_some_and(|restored| !restored.fenced_hosts.contains(&worker));
+    if may_be_newer_than_backup || state.attachments_of(disk.id).any(|attachment| attachment.vm() == Some(begin.vm)) {
         return Ok(());
     }
     let message = format!(

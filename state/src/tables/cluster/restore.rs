@@ -17,10 +17,12 @@ use sdm_proto::ids::DiskId;
 use sdm_proto::ids::DomainId;
 use sdm_proto::ids::PlacementId;
 use sdm_proto::ids::VolumeId;
+use sdm_proto::ids::WorkerId;
 use sdm_proto::names::Name;
 use sdm_proto::token::Token;
 use serde::Deserialize;
 use serde::Serialize;
+use std::collections::BTreeSet;
 
 /// Disks that one command marks at most: it stays far below the largest command.
 pub const MARKED_DISKS_MAX: usize = 2048;
@@ -46,6 +48,9 @@ pub struct Restored {
     pub clock_ms: u64,
     /// Until the operator releases the cluster, it only reads and adopts domains.
     pub suspended: bool,
+    /// The hosts that were confirmed down or fenced by the storage since the restore. Set from level 12 on.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub fenced_hosts: BTreeSet<WorkerId>,
 }
 
 /// A volume's sizes as measured on storage.

@@ -278,8 +278,8 @@ fn another_worker_seals_for_a_fenced_host() {
     fixture.fixture.start("w3", 0, &[0], BeginKind::Start);
 }
 
-#[test]
-fn a_restored_cluster_seals_nothing_under_a_vm_that_has_moved_since_the_backup() {
+/// Restores a backup of [`extended`], and releases the cluster.
+fn restored() -> BlockFixture {
     let mut fixture = extended();
     let (domain, backup) = (fixture.fixture.domains[0], fixture.fixture.world.state.clone());
     let recorded = backup.placements.values().map(|row| RecordedPlacement {
@@ -301,6 +301,23 @@ fn a_restored_cluster_seals_nothing_under_a_vm_that_has_moved_since_the_backup()
     for step in steps {
         assert_eq!(world.apply(Command::Reconcile(step)), Reply::Done);
     }
+    fixture
+}
+
+#[test]
+fn a_restored_cluster_registers_no_guest_of_a_host_that_it_has_confirmed_down() {
+    let mut fixture = restored().fixture;
+    fixture.connect("w2", "boot");
+    fixture.confirm_down("w1");
+    fixture.connect("w1", "boot");
+    let refusal = fixture.refused("w1", fixture.definition(1, &[1], BeginKind::Found), "STALE_DEFINITION");
+    assert!(refusal.message.to_string().contains("were taken from its host"), "{refusal}");
+    fixture.start("w2", 1, &[1], BeginKind::Found);
+}
+
+#[test]
+fn a_restored_cluster_seals_nothing_under_a_vm_that_has_moved_since_the_backup() {
+    let mut fixture = restored();
     fixture.fixture.connect("w2", "boot");
     fixture.fixture.connect("w1", "next boot");
     assert!(HOSTS.iter().all(|host| fixture.seal_of(host).is_none()));

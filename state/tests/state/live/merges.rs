@@ -3,6 +3,8 @@
 use crate::live::fixture::begin_run;
 use crate::live::fixture::end_run;
 use crate::world;
+use crate::world::member;
+use sdm_proto::ids::ClusterId;
 use sdm_proto::ids::TxnId;
 use sdm_proto::ids::VolumeId;
 use sdm_proto::order::LiveOrder;
@@ -12,8 +14,11 @@ use sdm_proto::refusal::Class;
 use sdm_proto::refusal::Refusal;
 use sdm_state::Command;
 use sdm_state::Reply;
+use sdm_state::RestoreAs;
 use sdm_state::tables::catalog::Format;
 use sdm_state::tables::catalog::Volume;
+use sdm_state::tables::cluster::restore::GrownVolume;
+use sdm_state::tables::cluster::restore::Reconcile;
 use sdm_state::tables::runs::BeginKind;
 use sdm_state::tables::txn::Phase;
 use sdm_state::tables::txn::Spec;
@@ -298,4 +303,34 @@ fn a_commit_that_is_refused_before_its_job_keeps_the_snapshot() {
     fixture.world.report(fixture.worker, fixture.step(txn).token, Report::Live(result));
     assert!(!fixture.world.refusal_of(txn).hint.to_string().contains("no longer exists"));
     assert_eq!(chain(&fixture), before);
+}
+
+#[test]
+fn the_metadata_is_rewritten_after_an_aborted_commit() {
+    let mut fixture = running(&["a", "b"]);
+    let spec = delete(&fixture, ids(&fixture)[0]);
+    let txn = begin(&mut fixture, spec);
+    assert!(fixture.world.state.projections.is_empty());
+    answer(&mut fixture, txn, unchanged(), Vec::new());
+    let placement = fixture.world.state.disks.get(&fixture.disk).unwrap().placement;
+    assert!(fixture.world.phase(txn).is_final() && fixture.world.state.projections.contains(&placement));
+}
+
+#[test]
+fn a_restored_cluster_takes_the_length_of_a_base_that_a_commit_has_overwritten() {
+    let mut fixture = running(&["a", "b"]);
+    let spec = delete(&fixture, ids(&fixture)[0]);
+    begin(&mut fixture, spec);
+    let (before, world) = (chain(&fixture), &mut fixture.world);
+    let (cluster_id, index) = (ClusterId::derive("restored", &[]), world.index);
+    world.state = world.state.clone().restored(RestoreAs { cluster_id, member: member("r"), member_id: index, index });
+    let longer = |row: &Volume| GrownVolume {
+        volume: row.id,
+        virtual_size: row.virtual_size,
+        file_size: row.file_size + MIB,
+        allocated_bytes: row.allocated_bytes,
+    };
+    world.apply(Command::Reconcile(Reconcile::GrownVolumes { volumes: before.iter().map(longer).collect() }));
+    let added: Vec<_> = chain(&fixture).iter().zip(&before).map(|(new, old)| new.file_size - old.file_size).collect();
+    assert_eq!(added, [MIB, 0, MIB], "the base, the snapshot b and the leaf");
 }

@@ -6,6 +6,7 @@ use super::host::Note;
 use super::links::View;
 use sdm_host_io::hypervisor::Call;
 use sdm_host_io::hypervisor::HypervisorError;
+use sdm_host_io::hypervisor::Pause;
 use sdm_host_io::hypervisor::Vm;
 use sdm_host_io::hypervisor::VmState;
 use sdm_host_io::runs::NoteKind;
@@ -139,11 +140,16 @@ impl VmHost {
         for vm in self.run_dir.noted_vms(NoteKind::Hook).unwrap_or_default() {
             // The VM may have started and ended since `view`.
             let has_run = self.view.borrow().run_of(vm).is_some();
+            // A run from a backup may be older than the fencing that has displaced the guest.
+            let has_current_run = {
+                let view = self.view.borrow();
+                !view.set.keep_links && view.run_of(vm).is_some_and(|run| !run.needs_registration)
+            };
             let _ = self.change_note(vm, |note| {
                 *note = Note {
                     announced: note.announced.filter(|(_, at_ms)| self.clock.now_ms() < at_ms + ANNOUNCEMENT_KEPT_MS),
                     saved: note.saved && has_run,
-                    displaced: note.displaced && !has_run && active.contains(&vm),
+                    displaced: note.displaced && !has_current_run && active.contains(&vm),
                     restored: note.restored && has_run,
                 };
             });
@@ -173,8 +179,15 @@ impl VmHost {
         }
         // Another guest may have written the disks of a displaced VM, so only an operator's resume asks again.
         let Some(state) = self.state_without_run(id).await? else { return Ok((0, None)) };
-        if state == VmState::Suspended && self.note(id).displaced {
+        if state != VmState::Running && self.note(id).displaced {
             return Ok((0, None));
+        }
+        if state == VmState::IoError && !self.waits_for_extents(&vm).await? {
+            let why = format!(
+                "it is paused after an I/O error; if another host may have written its disks since, run \
+                 `virsh destroy {id}`, and otherwise `virsh resume {id}`"
+            );
+            return Ok((0, Some(why)));
         }
         // A paused guest holds no lease, so it survives its host's fencing. The catalog does not show what was written since.
         let has_outlived_run = |view: &View| view.run_of(id).is_none() && !view.set.keep_links;
@@ -195,12 +208,20 @@ impl VmHost {
         }
     }
 
+    /// A guest that gets a run is resumed after an I/O error, so the cluster must be able to tell whether the guest has
+    /// outlived its run. It can tell that for a disk on a LUN, and a thin volume grows only in a run.
+    async fn waits_for_extents(&self, vm: &Vm) -> Result<bool, HypervisorError> {
+        let Some(Pause::NoSpace(devices)) = self.hypervisor.pause(vm.id).await? else { return Ok(false) };
+        let mut full = vm.disks.iter().filter(|disk| devices.contains(&disk.device));
+        Ok(full.any(|disk| disk.chain.last().is_some_and(|leaf| leaf.block)))
+    }
+
     /// Returns `None` if the VM has a run, or may be starting. A guest runs only after `prepare` has seen its run in the
     /// assignments, so the state must be read first.
     async fn state_without_run(&self, vm: Uuid) -> Result<Option<VmState>, HypervisorError> {
         let state = self.hypervisor.state(vm).await?;
         let is_unregistered = self.view.borrow().run_of(vm).is_none_or(|run| run.needs_registration);
-        Ok((matches!(state, VmState::Running | VmState::Suspended) && is_unregistered).then_some(state))
+        Ok((state != VmState::Paused && is_unregistered).then_some(state))
     }
 
     async fn displace(&self, vm: &Vm, why: &str) -> Result<(), HypervisorError> {
