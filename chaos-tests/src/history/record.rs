@@ -169,8 +169,8 @@ pub struct Record {
     /// Outcomes of catalog changes.
     pub changes: VecDeque<KnownTxn>,
     pub request_ids: HashSet<String>,
-    /// The disks that a guest has ejected, as `disk/NAME`.
-    pub ejected: HashSet<String>,
+    /// The disks that a guest has ejected or may have released after a failed unplug, as `disk/NAME`.
+    pub released: HashSet<String>,
     /// The number of power cuts. Clients repeat their last request after each.
     pub cuts: u64,
     pub counts: Counts,

@@ -70,13 +70,13 @@ fn compare_all(history: &History, listed: &BTreeMap<String, v1::Transaction>) {
         }
     }
     // The cluster itself begins the steps of a replica's task, the merges of deleted snapshots, the unplugs of
-    // disks that a guest has ejected, and the creations of the replicas that the policy for all VMs asks for.
+    // disks that a guest has released, and the creations of the replicas that the policy for all VMs asks for.
     for (id, txn) in listed {
         let is_merge = txn.kind == "snapshot-delete" && txn.initiator == "sdm";
-        let is_ejected = |object: &String| record.ejected.contains(object);
-        let follows_eject = txn.kind == "vm-detach" && txn.initiator == "sdm" && txn.objects.iter().any(is_ejected);
+        let is_released = |object: &String| record.released.contains(object);
+        let follows_release = txn.kind == "vm-detach" && txn.initiator == "sdm" && txn.objects.iter().any(is_released);
         let follows_policy = txn.kind == "replica-create" && txn.initiator == "the backup policy";
-        let is_internal = txn.reason.starts_with("for replica ") || is_merge || follows_eject || follows_policy;
+        let is_internal = txn.reason.starts_with("for replica ") || is_merge || follows_release || follows_policy;
         let request = if txn.task_id.is_empty() { id } else { &txn.task_id };
         if !record.request_ids.contains(request) && !is_internal {
             broken.push((Guarantee::NoPhantom, format!("no client requested transaction {id}")));

@@ -181,7 +181,7 @@ impl Operations {
         if !self.vm.find(&shared).is_some_and(|(host, _)| host.eject(self.vm.id, id)) {
             return false;
         }
-        shared.history.record().ejected.insert(format!("disk/{disk}"));
+        shared.history.record().released.insert(format!("disk/{disk}"));
         for _ in 0..10 {
             pause(500..1_000).await;
             if self.client.disk(disk).await.is_some_and(|found| found.attachments.is_empty()) {
@@ -212,8 +212,10 @@ impl Operations {
                 async move { vms(link).detach_vm_disk(request).await }
             };
             let id = self.client.submit("unplug", disk, unplug).await;
-            self.finish("unplug", id).await;
-            // The guest may release the device after a failed request. The disk stays attached until that is repeated.
+            // After a failed request the guest may still release the disk, and the cluster then detaches it.
+            if !self.finish("unplug", id).await {
+                self.client.shared.history.record().released.insert(format!("disk/{disk}"));
+            }
             while self.client.disk(disk).await.is_some_and(|found| !found.attachments.is_empty()) {
                 pause(100..1_000).await;
                 self.client.transact("unplug", disk, unplug).await;
