@@ -17,7 +17,7 @@ pub const LEVEL_10: u32 = 10;
 /// The level of release 0.5. It is frozen.
 pub const LEVEL_11: u32 = 11;
 
-/// The level of release 0.6. It may change until that release.
+/// The level of release 0.6. It is frozen.
 pub const LEVEL_12: u32 = 12;
 
 /// The highest level that this build supports. Members and workers report it.

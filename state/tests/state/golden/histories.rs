@@ -8,8 +8,8 @@ use super::history_sources;
 use super::history_sources::Step;
 use super::recordings::file;
 use super::recordings::raise_level;
+use super::recordings::released_levels;
 use super::recordings::unhex;
-use sdm_proto::feature_level::FEATURE_LEVEL_MAX;
 use sdm_proto::feature_level::FEATURE_LEVEL_MIN;
 use sdm_proto::feature_level::LEVEL_8;
 use sdm_proto::human::hex;
@@ -22,12 +22,13 @@ use sdm_state::tables::txn::Phase;
 const FILE_NAME: &str = "histories.zst";
 
 /// Each released level, with the BLAKE3 of its file.
-const RECORDED: [(u32, &str); 5] = [
+const RECORDED: [(u32, &str); 6] = [
     (7, "148e5da74bc470fa79c0cc3cf4833bfc0e67fbe47e935d80d4cb9e88e6ea6a32"),
     (8, "80cb7485861127d55ac773da881ae99ca35e2cce69affad8deff849fed57726c"),
     (9, "2d75969ba407a41edd15a5e432e12b12e874e054768c224e06584c2ad1a17886"),
     (10, "3993d33f062f62bbe726cb3c98e40d9ac19904a5ae2bd5543434d8a352271a06"),
     (11, "67443d70f7b5943800f7b9390d324b2434072cf031cff6c305d63d55e303cfc1"),
+    (12, "a8cd737ada59f955f2a2555eb9c8189c6bf9c635b88efb17a494db8e96d4770f"),
 ];
 
 /// Hashes do not compress, and a short prefix misses only one difference in four billion.
@@ -102,13 +103,12 @@ fn replay(level: u32, text: &str) {
 
 #[test]
 fn each_released_level_repeats_its_recorded_refusals_and_hashes() {
-    let released = FEATURE_LEVEL_MIN..FEATURE_LEVEL_MAX;
-    for level in released.clone() {
+    for level in released_levels() {
         if std::env::var_os("SDM_BLESS").is_some() && !file(level, FILE_NAME).exists() {
             record(level);
         }
     }
-    for level in released {
+    for level in released_levels() {
         let bytes = std::fs::read(file(level, FILE_NAME)).expect("each released level has histories");
         let hash = blake3::hash(&bytes).to_hex();
         assert!(RECORDED.contains(&(level, &hash)), "RECORDED lacks level {level} with the hash {hash}");

@@ -1,8 +1,8 @@
 //! Replays one recorded log per feature level, as written by the first build of that level. The bytes must always
 //! decode and replay to the recorded state hash, or members running different builds would diverge.
 //!
-//! `SDM_BLESS=1 cargo test --workspace --test state golden` rewrites the recording of the highest level. Do this only
-//! while that level is unreleased. Recordings of lower levels are never rewritten; their hashes are in this file.
+//! `SDM_BLESS=1 cargo test --workspace --test state golden` rewrites the recording of the highest level, while that
+//! level is unreleased. Recordings of released levels are never rewritten; their hashes are in this file.
 
 use crate::golden::scenario::scenario;
 use sdm_proto::feature_level::FEATURE_LEVEL_MIN;
@@ -16,7 +16,7 @@ use sdm_state::tables::cluster::members::FEATURE_LEVEL_MAX;
 use std::path::PathBuf;
 
 /// Frozen recordings: level, BLAKE3 of the log's text, and hash of the replayed state.
-const SETTLED: [(u32, &str, &str); 5] = [
+const SETTLED: [(u32, &str, &str); 6] = [
     (
         7,
         "2fc8535c2f11a710d658277c400dfae5382dc1bf221708575d401a71318a7001",
@@ -42,7 +42,16 @@ const SETTLED: [(u32, &str, &str); 5] = [
         "c0e8ce24f34b8d5cba895956d650f6ea7cfc90a21963d0af83119061c5201d20",
         "daae8f5391580ed37365be8a6a3c5068b490fc8880891c79d82cc7e12b7ed268",
     ),
+    (
+        12,
+        "125c50b6a7c08aba8df85c61cb71b269383d3da3a019a4ba3926e80e023d9097",
+        "52117982fdf66ad3c56f2123d870c61bb369fff24e7beeab2a3fea7ffdac6ef5",
+    ),
 ];
+
+pub fn released_levels() -> impl Iterator<Item = u32> {
+    SETTLED.into_iter().map(|(level, ..)| level)
+}
 
 pub fn file(level: u32, name: &str) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("golden/level-{level}")).join(name)
@@ -60,14 +69,10 @@ pub fn unhex(text: &str) -> Vec<u8> {
 /// Writes the recording of the highest level, when asked to, once in the life of this process.
 fn bless() {
     static ONCE: std::sync::Once = std::sync::Once::new();
-    if std::env::var_os("SDM_BLESS").is_none() {
+    if std::env::var_os("SDM_BLESS").is_none() || released_levels().any(|level| level == FEATURE_LEVEL_MAX) {
         return;
     }
     ONCE.call_once(|| {
-        assert!(
-            SETTLED.iter().all(|(level, ..)| *level < FEATURE_LEVEL_MAX),
-            "a settled recording is not written again"
-        );
         let world = scenario();
         let log: Vec<String> = world.entries.iter().map(|entry| hex(&encode_entry(entry))).collect();
         let rows: Vec<String> = world.state.to_rows().map(|row| hex(&row)).collect();
@@ -157,7 +162,7 @@ fn every_recorded_snapshot_reads_back_to_the_hash_of_its_log() {
 #[test]
 fn frozen_recordings_match_their_release() {
     for level in FEATURE_LEVEL_MIN..FEATURE_LEVEL_MAX {
-        assert!(SETTLED.iter().any(|(settled, ..)| *settled == level), "level {level} is not frozen");
+        assert!(released_levels().any(|released| released == level), "level {level} is not frozen");
     }
     for (level, log, hash) in SETTLED {
         let text = read(level, "log.hex");
