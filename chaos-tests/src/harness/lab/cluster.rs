@@ -45,6 +45,10 @@ pub fn text<'v>(value: &'v Value, pointer: &str) -> Result<&'v str> {
     value.pointer(pointer).and_then(Value::as_str).with_context(|| format!("no string at {pointer} in {value}"))
 }
 
+fn reports_late_probe(Output { code, text }: &Output) -> bool {
+    *code != 0 && text.contains("DOMAIN_UNREACHABLE") && text.contains("a probe took more than")
+}
+
 impl Lab {
     pub(super) fn start_member(&mut self) -> Result<()> {
         let program = Program { sdm: Some(self.equipment.sdm.clone()), planted: None, host: None };
@@ -149,8 +153,22 @@ impl Lab {
 
     /// Runs a command that must succeed, and returns its JSON output.
     pub fn sdm(&self, arguments: &str) -> Result<Value> {
-        let output = self.try_sdm(&format!("-o json {arguments}"))?.success(&format!("sdm {arguments}"))?;
+        let output = self.run_past_late_probe(&format!("-o json {arguments}"))?.success(&format!("sdm {arguments}"))?;
         serde_json::from_str(&output).with_context(|| format!("parsing the output of `sdm {arguments}`: {output}"))
+    }
+
+    /// On a busy machine, an emulated host can miss the deadline of a probe. The cluster then refuses commands for that
+    /// domain until the next good probe, so this repeats the command, as the refusal's hint says.
+    fn run_past_late_probe(&self, arguments: &str) -> Result<Output> {
+        let first = self.try_sdm(arguments)?;
+        if !reports_late_probe(&first) {
+            return Ok(first);
+        }
+        self.step(&format!("a probe was late, so `sdm {arguments}` is repeated"));
+        self.wait_for(&format!("a good probe ends this refusal: {}", first.text), || {
+            let output = self.try_sdm(arguments)?;
+            Ok((!reports_late_probe(&output)).then_some(output))
+        })
     }
 
     /// Runs a command that must fail with this reason code, and returns the JSON error.
