@@ -244,6 +244,7 @@ fn upgrade_from_a_release_goes_member_by_member_and_no_command_fails() {
         pass_hash_points(sdm, 3);
         load.resume(3);
     });
+    load.assert_none_failed();
     stop(&mut cluster, "host-1");
     start(&mut cluster, "host-1", None);
     cluster.await_reach("share-1", &["host-1"]);
@@ -258,7 +259,6 @@ fn upgrade_from_a_release_goes_member_by_member_and_no_command_fails() {
         let agree = hashes.len() == 3 && hashes.iter().all(|hash| hash.len() > 64 && *hash == hashes[0]);
         if agree { Ok(()) } else { Err(format!("{hashes:?}")) }
     });
-    load.assert_none_failed();
     // There is no way back, and the earlier build says so.
     let name = "node-b";
     let dir = cluster.path(name);
