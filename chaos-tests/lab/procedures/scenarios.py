@@ -236,6 +236,7 @@ def main() -> None:
         case _:
             sys.exit("the scenarios are: nfs FILE.deb, san FILE.deb, and upgrade FILE.deb FORMER.deb")
     site.guest.verify()
+    require(not site.console.mismatches, "\n".join(site.console.mismatches))
 
 
 if __name__ == "__main__":
