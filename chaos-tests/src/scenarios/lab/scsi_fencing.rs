@@ -116,16 +116,19 @@ fn hold_write(lab: &Lab, disk: &Disk) -> Result<Instant> {
     let device = lab.run(A, &format!("realpath -e /run/sdm/*/*/{}", text(&disk.leaf(lab)?, "/id")?))?;
     // The initiator must not fail the write by itself.
     lab.run(A, "echo 600 | tee /sys/class/iscsi_session/*/recovery_tmo /sys/block/sd?/device/timeout")?;
+    // dd seeks before the cut, because a hung request of the guest can hold the lock that a seek needs.
     let script = format!(
-        "mkfifo /run/go; setsid bash -c 'exec 3<{device}; read </run/go
-           dd if=/dev/urandom of={device} bs=4k count=1 seek={LATE_MIB}M oflag=direct,seek_bytes conv=notrunc &
+        "mkfifo /run/go; setsid bash -c 'exec 3<{device}
+           (read </run/go; head -c 4k /dev/urandom) |
+             dd of={device} bs=4k count=1 seek={LATE_MIB}M iflag=fullblock oflag=direct,seek_bytes conv=notrunc &
            echo $! >/run/late.pid; wait; touch /share/ended
            until [ -e /share/released ]; do sleep 1; done' >/share/late.log 2>&1 &"
     );
     lab.run(A, &script)?;
+    // 0 is the number of read(2) and of the standard input, and 1 is the number of write(2).
+    lab.run(A, "until grep -qs '^0 0x0 ' /proc/$(cat /run/late.pid)/syscall; do sleep 0.2; done")?;
     lab.cut(A, Link::Storage)?;
     let cut = Instant::now();
-    // 1 is the number of write(2).
     lab.run(A, "echo >/run/go; until grep -qs '^1 ' /proc/$(cat /run/late.pid)/syscall; do sleep 0.2; done")?;
     Ok(cut)
 }
