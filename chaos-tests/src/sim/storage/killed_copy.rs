@@ -58,6 +58,8 @@ struct KillingRunner {
 impl OrderRunner for KillingRunner {
     fn run(&self, order: Order, mut context: OrderContext) -> BoxFuture<'static, Outcome> {
         context.extents = self.waiting_supply(context.extents);
+        // The I/O process reads the kernel's clock directly, so a busy machine would add checkpoints to a copy.
+        context.now_ms = Arc::new(|| 0);
         if order.resumable_placement().is_none() {
             return self.runner.run(order, context);
         }
