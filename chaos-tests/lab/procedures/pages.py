@@ -7,8 +7,8 @@ from pathlib import Path
 REPOSITORY = Path(__file__).resolve().parents[3]
 PROMPT = re.compile(r"(kvm\d|nas|all)# (.*)")
 
-# These parts of a line differ between runs: sizes, words with a digit, and the member that leads.
-VARIABLE = re.compile(r"[\d.]+ (?:[KMGT]i)?B\b|[\w.:+-]*\d[\w.:+-]*|\b[a-f]{8}\b|\bleader\b|\bfollower\b")
+# These parts of a line differ between runs: the number of VMs, sizes, words with a digit, and the member that leads.
+VARIABLE = re.compile(r"\d+ VMs?\b|[\d.]+ (?:[KMGT]i)?B\b|[\w.:+-]*\d[\w.:+-]*|\b[a-f]{8}\b|\bleader\b|\bfollower\b")
 # These counts must match exactly.
 COUNT = re.compile(r"\d+ (?:of \d+ live|voters|reachable|disks illegal)")
 
