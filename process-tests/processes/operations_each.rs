@@ -71,6 +71,12 @@ fn transaction_of(result: &Value) -> &Value {
     result.get("transaction").unwrap_or(&result["disks"][0]["transaction"])
 }
 
+/// The request id in a command's result. A restore is a task, whose transactions have ids of their own.
+#[track_caller]
+fn request_of(result: &Value) -> &Value {
+    result.get("task_id").unwrap_or(&transaction_of(result)["id"])
+}
+
 #[test]
 fn each_operation_is_dry_run_aborted_run_and_repeated() {
     over_all(&Topology::standard(), "plainly", FILES, run_in_each_way);
@@ -119,7 +125,7 @@ fn run_and_repeat(world: &mut World, operation: &Operation, disk: &str, id: &str
     (operation.done)(world, disk);
     world.check();
     let again = world.sdm.done(&with(&line, &["--request-id", id]));
-    assert_eq!(again.get("task_id").unwrap_or(&transaction_of(&again)["id"]), id);
+    assert_eq!(request_of(&again), id);
     assert_eq!(transaction_of(&again)["outcome"], transaction_of(&first)["outcome"], "{}", operation.name);
     world.check();
 }
@@ -191,7 +197,8 @@ fn send_to_all_members(cluster: &Cluster, world: &mut World, operation: &Operati
     let started: Vec<_> = members.iter().map(|sdm| sdm.start(&line)).collect();
     let results: Vec<Value> = started.into_iter().map(|command| command.finish().result()).collect();
     for result in &results {
-        assert_eq!(transaction_of(result)["id"], id.as_str());
+        assert_eq!(request_of(result), id.as_str());
+        assert_eq!(transaction_of(result)["id"], transaction_of(&results[0])["id"], "{}", operation.name);
         assert_eq!(transaction_of(result)["outcome"], transaction_of(&results[0])["outcome"], "{}", operation.name);
     }
     (operation.done)(world, disk);
