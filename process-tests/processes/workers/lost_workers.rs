@@ -8,12 +8,14 @@ use sdm_test_cluster::Place;
 use sdm_test_cluster::Sdm;
 use sdm_test_cluster::Topology;
 use sdm_test_cluster::dot_names;
+use sdm_test_cluster::has_bytes;
 use sdm_test_cluster::hold_export;
 use sdm_test_cluster::hold_import;
 use sdm_test_cluster::hold_move;
 use sdm_test_cluster::list;
 use sdm_test_cluster::nothing_is_open;
 use sdm_test_cluster::ovirt;
+use sdm_test_cluster::request_id;
 use sdm_test_cluster::text_of;
 use sdm_test_cluster::txn_history;
 use sdm_test_cluster::writes_to;
@@ -74,9 +76,19 @@ fn pull_restarts_when_the_source_worker_dies_or_returns() {
     let (sdm, files) = (cluster.sdm(), Scratch::new("files"));
     let file = noise(files.path(), "pulled", MIB);
     import(&sdm, &file, "pulled", "share-1");
-    let (id, held) = hold_move(&cluster, &sdm, "host-2", "pulled", "share-1", Place { domain: "share-2", dir: &to });
+    // A limit, because a paused target may already have received everything.
+    let id = request_id(&sdm);
+    let command = sdm.start(&["disk", "move", "pulled", "--to", "share-2", "--limit", "256KiB/s", "--request-id", &id]);
+    until("the target has data", || {
+        let names = dot_names(&to);
+        if names.iter().any(|name| has_bytes(&to.join("images").join(name))) {
+            Ok(())
+        } else {
+            Err(format!("{names:?}"))
+        }
+    });
     cluster.kill("host-1");
-    let command = held.resume();
+    sdm.done(&["job", "limit", &id, "none"]);
     // No other worker reaches the source, so the move waits.
     cluster.await_worker_state("host-1", "lost");
     assert_eq!(txn_history(&sdm, &id).0["phase"], "running");
