@@ -221,7 +221,7 @@ fn two_replicas(layout: Layout, disk_bytes: u64) {
         sdm(&format!("replica delete {replica} --yes"));
     }
     assert_eq!(sdm("disk show data")["snapshots"], serde_json::json!([]));
-    rig.verify_writes(&vm);
+    rig.verify(&[&vm]);
 }
 
 #[test]
