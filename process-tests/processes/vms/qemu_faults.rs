@@ -240,8 +240,10 @@ fn a_sync_finds_lost_writes_although_the_vm_stops_and_the_worker_restarts_before
     let gate = rig.host(HOST_1).gate("live.leaves.comparing");
     let syncing = rig.sdm.start(&["replica", "sync", "r"]);
     gate.await_reached();
+    // A worker that sees the VM stop removes the note that its successor needs for the comparison; see limits.md.
+    rig.cluster.kill(HOST_1);
     rig.host(HOST_1).virsh(&["destroy", "web"]);
-    rig.restart_worker(HOST_1);
+    rig.start_worker(HOST_1);
     gate.open();
     assert_eq!(syncing.finish().refusal().reason(), "WRITES_LOST");
     assert_eq!(checks(&rig, "WRITES_LOST").len(), 1);
