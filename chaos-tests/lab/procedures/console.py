@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from hosts import ADDRESSES, NODES, Failure, Host, wait_until
-from pages import Command, read_sections
+from pages import REPOSITORY, Command, read_sections
 
 # The only changes to the pages' commands. The hosts have no terminal and no package mirror, and they are slow.
 REPLACEMENTS = {
@@ -23,6 +23,7 @@ REPLACEMENTS = {
 PLACEHOLDERS = {
     "FIRST_TOKEN": r"sdm join (\S+)\s+sdm join",
     "SECOND_TOKEN": r"sdm join \S+\s+sdm join (\S+)",
+    "ADMIN_TOKEN": r"sdm cert enroll (sdm1\S+)",
     "CLUSTER_ID": r"of the new cluster (\S+)",
     "POINT": r"\b(\d{4}-\d\d-\d\d-\d{6})\b",
     "OLD_DISK": r"(web-root-replaced-\w+)",
@@ -38,10 +39,12 @@ class Console:
         self.hosts = {name: Host(work, name) for name in ADDRESSES}
         self.transcript = work / "transcript"
         self.mismatches: list[str] = []
+        # The pages come from this checkout.
+        self.checkout = REPOSITORY
 
     def follow(self, page: str, before: dict[str, Callable[[], object]] | None = None, skip: str = "") -> None:
         """Runs the sections of a page except `skip`. `before` has the events that precede some sections."""
-        sections = read_sections(page)
+        sections = read_sections(page, self.checkout)
         if skip:
             del sections[skip]
         events = before or {}
@@ -54,7 +57,7 @@ class Console:
 
     def follow_section(self, page: str, heading: str) -> None:
         print(f"== {page}: {heading.lstrip('# ')} ({time.strftime('%T')})", flush=True)
-        for command in read_sections(page)[heading]:
+        for command in read_sections(page, self.checkout)[heading]:
             self.enter(command)
 
     def enter(self, command: Command) -> None:

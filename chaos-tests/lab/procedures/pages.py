@@ -43,8 +43,8 @@ def normalize(line: str) -> str:
     return " ".join(COUNT.findall(line) + VARIABLE.sub("#", line).split())
 
 
-def read_page(name: str) -> str:
-    return (REPOSITORY / "docs/procedures" / f"{name}.md").read_text()
+def read_page(name: str, checkout: Path = REPOSITORY) -> str:
+    return (checkout / "docs/procedures" / f"{name}.md").read_text()
 
 
 def code_blocks(text: str, language: str) -> list[str]:
@@ -62,10 +62,10 @@ def parse_commands(text: str) -> list[Command]:
     return commands
 
 
-def read_sections(name: str) -> dict[str, list[Command]]:
+def read_sections(name: str, checkout: Path) -> dict[str, list[Command]]:
     """The commands under each heading of a page. A heading is given without its number."""
     sections = {}
-    for section in re.split(r"^## (?:\d\. )?", read_page(name), flags=re.MULTILINE):
+    for section in re.split(r"^## (?:\d\. )?", read_page(name, checkout), flags=re.MULTILINE):
         heading, _, text = section.partition("\n")
         sections[heading] = parse_commands(text)
     return sections

@@ -1,6 +1,6 @@
 """The order in which the procedures are followed, the faults before them, and the checks after them.
 
-stock-host.sh runs this file, with the arguments DIR SCENARIO FILE.deb [FORMER.deb].
+stock-host.sh runs this file, with the arguments DIR SCENARIO FILE.deb [FORMER.deb FORMER_CHECKOUT].
 """
 
 import shutil
@@ -10,6 +10,7 @@ from pathlib import Path
 from console import Console
 from guest import FSTAB, Guest
 from hosts import ADDRESSES, NODES, STOCK_HOST, Failure, Host, create_network, wait_until
+from pages import REPOSITORY
 
 # The guest writes only to a second disk that has a boot order.
 WRITING_VM = """<domain type='qemu'>
@@ -207,9 +208,12 @@ def run_on_san(site: Site) -> None:
     lose_cluster(site)
 
 
-def run_upgrade(site: Site, package: Path) -> None:
+def run_upgrade(site: Site, package: Path, former_checkout: Path) -> None:
+    """Sets up the former release by its own pages, because its steps and its output differ."""
+    site.console.checkout = former_checkout
     site.console.follow("cluster")
     site.console.follow("nfs")
+    site.console.checkout = REPOSITORY
     site.kvm1.run("sdm disk import web.qcow2 --name web-root --domain data && sdm vm define web.xml")
     site.kvm1.run("sdm vm start web")
     site.guest.write()
@@ -230,11 +234,11 @@ def main() -> None:
         case ["san", package]:
             site.boot(Path(package))
             run_on_san(site)
-        case ["upgrade", package, former_package]:
+        case ["upgrade", package, former_package, former_checkout]:
             site.boot(Path(former_package))
-            run_upgrade(site, Path(package))
+            run_upgrade(site, Path(package), Path(former_checkout))
         case _:
-            sys.exit("the scenarios are: nfs FILE.deb, san FILE.deb, and upgrade FILE.deb FORMER.deb")
+            sys.exit("the scenarios are: nfs FILE.deb, san FILE.deb, and upgrade FILE.deb FORMER.deb FORMER_CHECKOUT")
     site.guest.verify()
     require(not site.console.mismatches, "\n".join(site.console.mismatches))
 
