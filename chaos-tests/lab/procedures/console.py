@@ -23,6 +23,7 @@ REPLACEMENTS = {
 PLACEHOLDERS = {
     "FIRST_TOKEN": r"sdm join (\S+)\s+sdm join",
     "SECOND_TOKEN": r"sdm join \S+\s+sdm join (\S+)",
+    # The pages of 0.5 need this one, and the upgrade sets up its cluster by those pages.
     "ADMIN_TOKEN": r"sdm cert enroll (sdm1\S+)",
     "CLUSTER_ID": r"of the new cluster (\S+)",
     "POINT": r"\b(\d{4}-\d\d-\d\d-\d{6})\b",
